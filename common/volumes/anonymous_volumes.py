@@ -19,6 +19,7 @@ from common.model.task import ContainerSpec
 COUNT_MAX = 32  # for one service
 _NAME_MAX = 200  # restores and moves add an ending
 _ORIGIN = "shoal.anonymous"
+_RENEWED = "shoal.renewed"
 _IMAGE, _SERVICE = "image", "service"
 # Files there are no reason to tie a service to a node, or to stop it first.
 _SCRATCH = ("/tmp", "/var/tmp", "/var/cache", "/var/log", "/run", "/var/run")
@@ -88,6 +89,17 @@ def given_names(container: ContainerSpec) -> dict[str, str]:
 def is_kept(mount: Mount) -> bool:
     """Say whether `mount` has its source from `with_names`."""
     return bool(_origin(mount))
+
+
+def with_renewed(container: ContainerSpec, paths: Iterable[str]) -> ContainerSpec:
+    """Return `container` with an anonymous volume that nobody is to keep at each of `paths`."""
+    options = VolumeOptions(labels={_RENEWED: "code"})
+    mounts = (Mount(target=path, volume_options=options) for path in paths)
+    return replace(container, mounts=(*container.mounts, *mounts))
+
+
+def is_renewed(mount: Mount) -> bool:
+    return mount.volume_options is not None and _RENEWED in mount.volume_options.labels
 
 
 def clean(path: str) -> str:

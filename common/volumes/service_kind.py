@@ -15,7 +15,7 @@ from common.model.extension_labels import ROUTE, STATEFUL
 from common.model.mounts import Mount, VolumeOptions
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task
-from common.volumes import data_directories, server_commands
+from common.volumes import anonymous_volumes, data_directories, server_commands
 from common.volumes.database_table import DATABASES, DatabaseKind
 from common.volumes.image_settings import PROGRAM, ImageSettings, reported_settings
 
@@ -236,8 +236,10 @@ def _with_state(
         database, reason = _by_setup(container, image, mounted), by_mount or reason
         kind = kind._replace(is_presumed=database is not None and not _has_setting(container))
     if database is None:
-        data_mounts = tuple(mount for mount, _ in mounts.values())
-        return kind._replace(stateful_reason=by_mount, data_mounts=data_mounts)
+        # A client in a database's image has that image's VOLUME, too.
+        written = tuple(m for m, _ in mounts.values() if not anonymous_volumes.is_kept(m))
+        reason = f"its mount at {written[0].target}" if written else ""
+        return kind._replace(stateful_reason=reason, data_mounts=written)
     kind = kind._replace(stateful_reason=reason, is_database_server=True)
     return _with_data(kind, database, container, container.args, env)
 

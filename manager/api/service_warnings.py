@@ -103,25 +103,12 @@ def _architectures(spec: ServiceSpec) -> set[str]:
 def _database_order_warnings(service: Service) -> list[str]:
     spec = service.spec
     asks = any(update_order.requests_start_first(spec, rollback=back) for back in (False, True))
-    if not asks:
+    if not asks or not (volume := update_order.database_volume(service)):
         return []
-    if not (volume := update_order.database_volume(service)):
-        return _kept_volume_warnings(service)
     return [
         f"{spec.name} is stopped first despite the order start-first, because two database "
         f"servers would corrupt {volume}; choose stop-first, or, if they can share the files, add "
         f"the label {extension_labels.VOLUMES}={local_volumes.SHARED}"
-    ]
-
-
-def _kept_volume_warnings(service: Service) -> list[str]:
-    if not (volume := update_order.kept_volume(service)):
-        return []
-    label = extension_labels.VOLUMES
-    return [
-        f"{service.spec.name} stops before its new task starts, which gets its anonymous volume "
-        f"{volume}; if two tasks can share the files, add the label {label}={local_volumes.SHARED}"
-        f", or if each may start with new ones, {label}={local_volumes.ANYWHERE}"
     ]
 
 

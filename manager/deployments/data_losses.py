@@ -29,7 +29,7 @@ from manager.deployments.data_mounts import (
 from manager.queries import nodes
 from manager.queries.stacks import stack_objects
 from manager.specs import local_volumes
-from manager.specs.outdated_tasks import constraints
+from manager.specs.outdated_tasks import as_written, constraints
 from manager.store.view import View
 from manager.volume_rules import consumers, records
 
@@ -144,10 +144,17 @@ def _serving_specs(view: View, stack: str) -> list[ServiceSpec]:
 
 
 def _with_kept_volumes(view: View, specs: Iterable[ServiceSpec]) -> tuple[ServiceSpec, ...]:
-    return tuple(
-        local_volumes.with_kept_volumes(spec, next(iter(view.find(Service, name=spec.name)), None))
-        for spec in specs
-    )
+    """Mount the kept volumes of stateful services. Others may never have used their image's."""
+
+    def complete(spec: ServiceSpec) -> ServiceSpec:
+        deployed = next(iter(view.find(Service, name=spec.name)), None)
+        if deployed is None or not deployed.anonymous_volumes:
+            return spec
+        if local_volumes.is_stateful(deployed):
+            return local_volumes.with_kept_volumes(spec, deployed)
+        return replace(spec, task_template=as_written(spec.task_template, deployed))
+
+    return tuple(map(complete, specs))
 
 
 class _Comparison:
@@ -352,7 +359,7 @@ class _Comparison:
             record
             for record in (records.list_all(self._view) if self._fresh else ())
             if not record.is_bind_mount and _has_files(self._view, record)
-            if self._is_unused(record.id)
+            if self._is_unused(record.id) and not record.anonymous_path
         ]
         for new in self._fresh:
             for record in unused:

@@ -27,7 +27,7 @@ from manager.orchestrator.reconcile_state import (
     should_run,
 )
 from manager.queries import cluster_volumes
-from manager.specs import defaults, update_order
+from manager.specs import defaults, local_volumes, update_order
 from manager.specs.long_running_services import must_keep_running
 from manager.store.view import View
 from manager.volume_rules import sharing
@@ -114,7 +114,10 @@ def _may_keep_serving(view: View, service: Service, task: Task) -> bool:
         service.spec.mode.replicated is not None
         and task.status.state is TaskState.RUNNING
         and not cluster_volumes.cluster_mounts(task.spec)
-        and not sharing.pinned_volumes(view, service, task.slot, task.spec)
+        and (
+            local_volumes.has_only_image_volumes(service)
+            or not sharing.pinned_volumes(view, service, task.slot, task.spec)
+        )
     )
 
 
@@ -122,8 +125,9 @@ def _may_run_twice(view: View, service: Service) -> bool:
     """Whether a slot of `service` may have two running tasks for a moment."""
     spec, config = service.spec, service.spec.update_config
     if config is not None and config.order:
-        return update_order.is_start_first(service) and not sharing.shared_during_update(
-            view, service
+        return update_order.is_start_first(service) and (
+            local_volumes.has_only_image_volumes(service)
+            or not sharing.shared_during_update(view, service)
         )
     container = spec.task_template.container_spec
     mounts = container.mounts if container is not None else ()

@@ -20,12 +20,12 @@ from manager.volume_rules import consumers, records
 
 
 def with_anonymous_volumes(view: View, service: Service, tasks: Sequence[Task]) -> Service:
-    """Return `service` with the volumes that its `tasks`, or an earlier service, have used."""
+    """Return `service` with the volumes that its `tasks` have used, or are to use."""
     volumes = service.anonymous_volumes
     if kept_files.is_scratch(service.spec):
         volumes = ()
     elif not tasks and not volumes:
-        volumes = tuple(_left_by_removed_service(view, service))
+        volumes = tuple(_fresh_volumes(view, service))
     elif volumes or any(task.status.anonymous_volumes for task in tasks):
         volumes = _as_reported(view, service, tasks)
     if volumes == service.anonymous_volumes:
@@ -64,8 +64,10 @@ def _as_reported(
     for task in created:
         container = task.spec.container_spec or ContainerSpec()
         for path in anonymous_volumes.lasting_paths(container, task.status.image_volumes):
-            mounted.add(path)
             name = task.status.anonymous_volumes.get(path, "")
+            if task.keeps_volumes and not name:
+                continue  # the image has code there
+            mounted.add(path)
             has_room = len(names) < anonymous_volumes.COUNT_MAX
             if path not in names and has_room and _may_own(view, service, name):
                 names[path] = name
@@ -75,18 +77,18 @@ def _as_reported(
     )
 
 
-def _left_by_removed_service(view: View, service: Service) -> Iterator[AnonymousVolume]:
-    """Yield the volumes that a service with the same name had, as before `stack rm`."""
+def _fresh_volumes(view: View, service: Service) -> Iterator[AnonymousVolume]:
+    """Yield new volumes in place of those that a removed service with the same name has left.
+
+    Nodes would choose the usual names, and so the old files. Compose starts anew after `down`.
+    """
     left = view.find(VolumeRecord, anonymous_of=consumers.consumer_name(service))
     if not left or not _keeps_volumes(view, service):
         return
-    names = {
-        record.anonymous_path: record.id
-        for record in sorted(left, key=lambda record: record.created_at)
-        if records.existing_copies(record) and _may_own(view, service, record.id)
-    }
-    for path, name in sorted(names.items()):
-        yield AnonymousVolume(target=path, name=name, slot=1, is_mounted=True)
+    for path in sorted({record.anonymous_path for record in left}):
+        name = f"{anonymous_volumes.volume_name(service.spec.name, path)}-{service.id[:8]}"
+        if _may_own(view, service, name):
+            yield AnonymousVolume(target=path, name=name, slot=1, is_mounted=True)
 
 
 def _keeps_volumes(view: View, service: Service) -> bool:

@@ -32,8 +32,8 @@ _PERSISTENCE = re.compile(
 def warnings(view: View, service: Service) -> list[str]:
     """Return a warning for each path, as far as the tasks of `service` have shown its image."""
     tasks = view.find(Task, service_id=service.id)
-    declared = image_settings(tasks, spec_image(service.spec.task_template))
-    return deployment_warnings(service, declared, keeps_volumes=_keeps_volumes(tasks))
+    risks = [] if is_cache(service.spec) else task_data_loss_risks(service, tasks)
+    return list(map(_as_warning, risks))
 
 
 def deployment_warnings(
@@ -42,10 +42,11 @@ def deployment_warnings(
     """Return `data_loss_risks` for a command's output. Those of a cache are left to `shoal why`."""
     if is_cache(service.spec):
         return []
-    return [
-        f"{risk.name} {risk.text}: {risk.reasons[0]}; {risk.remedy!s}"
-        for risk in data_loss_risks(service, declared, keeps_volumes=keeps_volumes)
-    ]
+    return list(map(_as_warning, data_loss_risks(service, declared, keeps_volumes=keeps_volumes)))
+
+
+def _as_warning(risk: Problem) -> str:
+    return f"{risk.name} {risk.text}: {risk.reasons[0]}; {risk.remedy!s}"
 
 
 def is_cache(spec: ServiceSpec) -> bool:
@@ -61,12 +62,12 @@ def is_cache(spec: ServiceSpec) -> bool:
 
 def task_data_loss_risks(service: Service, tasks: Sequence[Task]) -> list[Problem]:
     declared = image_settings(tasks, spec_image(service.spec.task_template))
-    return data_loss_risks(service, declared, keeps_volumes=_keeps_volumes(tasks))
-
-
-def _keeps_volumes(tasks: Sequence[Task]) -> bool:
     placed = [task for task in tasks if task.status.state.has_node]
-    return bool(placed) and placed[-1].keeps_volumes
+    if not placed or not placed[-1].keeps_volumes:
+        return data_loss_risks(service, declared, keeps_volumes=False)
+    status = placed[-1].status
+    renewed = set(map(clean, status.image_volumes)) - status.anonymous_volumes.keys()
+    return data_loss_risks(service, declared, keeps_volumes=True, renewed=renewed)
 
 
 def image_settings(tasks: Sequence[Task], image: str = "") -> ImageSettings | None:
@@ -97,9 +98,16 @@ def may_hold_data(spec: ServiceSpec) -> bool:
 
 
 def data_loss_risks(
-    service: Service, declared: ImageSettings | None, *, keeps_volumes: bool
+    service: Service,
+    declared: ImageSettings | None,
+    *,
+    keeps_volumes: bool,
+    renewed: Collection[str] = (),
 ) -> list[Problem]:
-    """Return what the tasks of `service` lose, if their image has the settings `declared`."""
+    """Return what the tasks of `service` lose, if their image has the settings `declared`.
+
+    `renewed` are the paths at which a node has not kept the image's volume.
+    """
     if not may_hold_data(spec := service.spec):
         return []
     container = spec.task_template.container_spec or ContainerSpec()
@@ -113,7 +121,7 @@ def data_loss_risks(
             service, text.format(path), _remedy(spec, path, mounts), [reason], "warning"
         )
         for path, reason in ephemeral_paths(spec.labels, container, declared).items()
-        if path not in kept
+        if path not in kept or path in renewed
     ]
 
 

@@ -207,6 +207,8 @@ def _may_leave(
         return False  # an estimate is no reason to start without the files
     if cause.reason is Reason.NODES_UNFIT or is_replacement_unplaceable(view, nodes, task):
         return True
+    if local_volumes.has_only_image_volumes(service):
+        return False  # an update rather makes room than leaves the files behind
     # What the home lacks may be held by the task before this one, which stops first.
     before = view.find(Task, slot=(service.id, task.slot))
     starts_first = update_order.is_start_first(service)

@@ -17,7 +17,7 @@ from common.model.task import Platform, Task, TaskSpec, TaskState, TaskStatus
 from common.model.task_template import build_template_context, expand_mount_source
 from common.model.volume import bind_record_name as path_name
 from common.model.volume import is_bind_record_name
-from common.volumes import anonymous_volumes
+from common.volumes import anonymous_volumes, service_kind
 from manager.specs import defaults, extensions
 from manager.specs.outdated_tasks import constraints
 
@@ -80,6 +80,20 @@ def with_kept_volumes(spec: ServiceSpec, deployed: Service | None) -> ServiceSpe
     if spec.labels.get(extension_labels.VOLUMES) == ANYWHERE:
         return spec
     return replace(spec, task_template=effective_template(deployed, spec=spec.task_template))
+
+
+def is_stateful(service: Service) -> bool:
+    """Say whether `service` is stateful, also by what its kept anonymous volumes show."""
+    spec = with_kept_volumes(service.spec, service)
+    return service_kind.classify_service(replace(service, spec=spec)).is_stateful
+
+
+def has_only_image_volumes(service: Service) -> bool:
+    """Say whether kept anonymous volumes are the only sign that `service` may have data."""
+    if not service.anonymous_volumes or extension_labels.VOLUMES in service.spec.labels:
+        return False
+    written = service.spec.task_template
+    return not (any(volume_mounts(written)) or has_data_binds(written) or is_stateful(service))
 
 
 def has_local_data(spec: TaskSpec) -> bool:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from common.model.extension_labels import STACK
 from common.model.service import Service, ServiceSpec
-from common.volumes import anonymous_volumes, service_kind
+from common.volumes import service_kind
 from common.volumes.service_kind import classify_service
 from manager.specs import defaults, extensions, local_volumes
 
@@ -23,35 +23,24 @@ def is_start_first(service: Service, *, rollback: bool = False) -> bool:
     """Whether an update, or a rollback, stops an old task only after the new one runs."""
     if not requests_start_first(service.spec, rollback=rollback):
         return False
-    return not (database_volume(service) or kept_volume(service) or _restarts_with_files(service))
-
-
-def kept_volume(service: Service) -> str:
-    """Return an anonymous volume that the next task gets, and may not share, or ""."""
-    if not service.anonymous_volumes or _allows_two_writers(service):
-        return ""
-    mounts = local_volumes.volume_mounts(local_volumes.effective_template(service))
-    return next((mount.source for mount in mounts if anonymous_volumes.is_kept(mount)), "")
+    return not (database_volume(service) or _restarts_with_files(service))
 
 
 def _restarts_with_files(service: Service) -> bool:
-    """Say whether the next task gets the container's own files, which needs that stopped."""
+    """Say whether the next task needs the container's own files, and start-first is a default."""
     spec, before = service.spec, service.previous_spec
-    if STACK not in spec.labels or before is None or _allows_two_writers(service):
+    if STACK not in spec.labels or before is None or not defaults.starts_first_by_default(spec):
+        return False
+    if extensions.parse_stored(spec).volumes in (local_volumes.SHARED, local_volumes.ANYWHERE):
         return False
     if before.task_template.container_spec != spec.task_template.container_spec:
         return False
     return classify_service(service).is_stateful
 
 
-def _allows_two_writers(service: Service) -> bool:
-    policy = extensions.parse_stored(service.spec).volumes
-    return policy in (local_volumes.SHARED, local_volumes.ANYWHERE)
-
-
 def database_volume(service: Service) -> str:
     """Return a volume or directory that no two database servers of `service` may share, or ""."""
-    container = service.spec.task_template.container_spec
+    container = local_volumes.effective_template(service).container_spec
     if container is None or not container.mounts:
         return ""
     if extensions.parse_stored(service.spec).volumes == local_volumes.SHARED:
@@ -65,8 +54,8 @@ def database_volume(service: Service) -> str:
 def _database_sources(service: Service) -> Iterator[str]:
     # The previous spec counts, because the new one may have an image whose name says nothing.
     for spec in filter(None, (service.spec, service.previous_spec)):
+        template = local_volumes.effective_template(service, spec=spec.task_template)
         # The table's directory counts, too: the next image may have its data there.
         for image in (service_kind.stored_settings(service.image_env), None):
-            container = spec.task_template.container_spec
-            kind = service_kind.classify(service.spec.labels, container, image)
+            kind = service_kind.classify(service.spec.labels, template.container_spec, image)
             yield from (mount.source for mount in kind.data_mounts)

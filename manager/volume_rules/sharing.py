@@ -44,6 +44,8 @@ def policy_label(service: Service) -> str:
 
 def service_policy(view: View, service: Service) -> str:
     """Return whether tasks of `service` wait for their home (HOME), or not (ANYWHERE)."""
+    if local_volumes.has_only_image_volumes(service):
+        return ANYWHERE  # an image's VOLUME alone is no reason for an outage
     label = policy_label(service)
     return label if label == ANYWHERE else HOME if label in (HOME, SHARED) else cluster_policy(view)
 

@@ -327,7 +327,7 @@ class EngineExecutor:
     async def create(self, task: Task) -> None:
         image = container_config.container_spec(task).image
         image_env = self._images.environment(image)
-        task = inherited_files.with_volume_names(self._engine, task, self._images.volumes(image))
+        task = await inherited_files.with_volume_names(self._engine, self._images, task)
         given = task, self._describe(), self._volumes.mounts_for_task(task), image_env
         plan = await run_cpu_bound(
             estimate_render_cost(task.spec), lambda: container_config.container_create_args(*given)

@@ -6,18 +6,18 @@ that container's writable layer (`worker/engine/file_handover.py`).
 """
 
 import logging
-from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from common.errors import ShoalError, describe_error
-from common.model.extension_labels import STACK
+from common.model.extension_labels import STACK, VOLUMES
 from common.model.task import Task
 from common.volumes import anonymous_volumes
 from common.volumes.image_settings import ImageSettings, telling_variables
 from common.volumes.service_kind import classify
 from worker.agent import container_config
+from worker.agent.task_images import TaskImages
 from worker.engine import task_journals
 from worker.engine.model.container import Container, MountPoint
 
@@ -29,14 +29,16 @@ log = logging.getLogger(__name__)
 _SERVICE_ID, _TASK_NAME = "com.docker.swarm.service.id", "com.docker.swarm.task.name"
 
 
-def with_volume_names(engine: "Engine", task: Task, image_volumes: Iterable[str]) -> Task:
+async def with_volume_names(engine: "Engine", images: TaskImages, task: Task) -> Task:
     """Return `task` with a name for each anonymous volume that it keeps, and for no other path."""
     container = container_config.container_spec(task)
     given = anonymous_volumes.given_names(container)
     if not (given or task.keeps_volumes):
         return task
     names: dict[str, str] = {}
-    paths = anonymous_volumes.lasting_paths(container, image_volumes)
+    paths = anonymous_volumes.lasting_paths(container, images.volumes(container.image))
+    renewed = await _paths_with_code(images, task, paths)
+    paths = [path for path in paths if path not in renewed]
     for path in paths[: anonymous_volumes.COUNT_MAX]:
         name = given.get(path, "")
         if not name and task.keeps_volumes:
@@ -44,7 +46,23 @@ def with_volume_names(engine: "Engine", task: Task, image_volumes: Iterable[str]
         if name and name not in names.values():
             names[path] = name
     named = anonymous_volumes.with_names(container, names)
+    named = anonymous_volumes.with_renewed(named, renewed)
     return replace(task, spec=replace(task.spec, container_spec=named))
+
+
+async def _paths_with_code(images: TaskImages, task: Task, paths: list[str]) -> list[str]:
+    """Return the image's VOLUMEs that have to show each new image, rather than keep their files."""
+    container = container_config.container_spec(task)
+    own = anonymous_volumes.without_names(container).mounts
+    written = {anonymous_volumes.clean(mount.target) for mount in own}
+    paths = [path for path in paths if path not in written]
+    labels = task.service_annotations.labels
+    if not paths or VOLUMES in labels:
+        return []
+    image = ImageSettings(env=images.environment(container.image))
+    if classify(labels, container, image).is_stateful:
+        return []
+    return await images.paths_with_code(container.image, paths)
 
 
 def reported_volumes(container: Container) -> dict[str, str]:
@@ -112,12 +130,14 @@ def _earlier_containers(engine: "Engine", task: Task) -> list[Container]:
 
 def _anonymous_points(container: Container) -> list[MountPoint]:
     """Return the local volumes of `container` for which its user has written no source."""
-    kept = {m.source for m in container.host_config.mounts or () if anonymous_volumes.is_kept(m)}
-    written = {m.source for m in container.host_config.mounts or ()} - kept
+    mounts = container.host_config.mounts or ()
+    written = {mount.source for mount in mounts if not anonymous_volumes.is_kept(mount)}
+    renewed = {mount.target for mount in mounts if anonymous_volumes.is_renewed(mount)}
     return [
         point
         for point in container.record.mounts
         if point.type == "volume" and point.driver == "local" and point.name not in written
+        if point.destination not in renewed
     ]
 
 

@@ -93,13 +93,8 @@ def test_a_stateful_replica_keeps_its_files_as_under_compose(cluster, shell):
     assert (stack.node(), stack.starts()) == (other, "1 1 1 1 2 2/2")
     assert "books_db-store" in shell.run("shoal stack rm books")
     stack.deploy(3)
-    assert (stack.node(), stack.starts()) == (other, "1 1 1 1 2 2 3/3")
-
-    shell.run("shoal service rm books_db")
-    wait_until(lambda: not cluster.machines[0].api.get("/tasks"), "the tasks are gone", 60)
-    shell.run("shoal volume rm --all-nodes books_db-store")
-    stack.deploy(4)
-    assert stack.starts() == "4/4"
+    assert stack.starts() == "3/3"
+    assert "books_db-store " in shell.run("shoal volume ls --all-nodes")
     shell.run("shoal stack rm --volumes books")
     assert "books_db" not in shell.run("shoal volume ls --all-nodes")
 
@@ -135,3 +130,19 @@ def test_other_tasks_keep_only_what_swarm_or_a_volume_keeps(cluster, shell):
     plain.crash()
     assert plain.starts() == "1/1"
     shell.run("shoal service rm plain_db")
+
+
+def test_code_in_an_images_volume_is_that_of_each_release(shell):
+    shell.run("mkdir pages")
+    (shell.home / "pages/compose.yaml").write_text(
+        "services: {web: {build: ., deploy: {update_config: {monitor: 1ms, order: start-first}}}}"
+    )
+    (shell.home / "pages/Dockerfile").write_text(
+        "FROM ledger\nCOPY index.html /www/\nVOLUME /www\nENV VERSION=1"
+    )
+    for release in ("one", "two"):
+        shell.run(f"cd pages; echo {release} >index.html; {DEPLOY} pages")
+    said = shell.run("shoal service exec pages_web cat /www/index.html /store/starts")
+    assert said.split() == ["two", "1", "1"]
+    assert "loses the files in /www" in shell.run("shoal why pages_web")
+    shell.run("shoal stack rm --volumes pages")

@@ -14,7 +14,7 @@ from common.model.task import ContainerStatus, Task, TaskState, TaskStatus
 from common.release_versions import FLOOR
 from common.version import VERSION
 from common.volumes import anonymous_volumes
-from manager.specs import update_order
+from manager.specs import local_volumes, update_order
 from node.api.app import make_app
 from tests.support.api_daemon import api_daemon
 from tests.support.fakes.memory_proposer import LoopClock
@@ -30,19 +30,24 @@ DECLARED = {
     "ledger:2": (),
     "redis:7": ("/data",),
     "kafka:4": (),
+    "site:1": ("/code",),
 }
+STATEFUL = "deploy: {labels: {shoal.stateful: 'on'}}"
+ROUTED = "deploy: {labels: {shoal.route: 'a.example.com:80'}}"
+START_FIRST = "deploy: {update_config: {order: start-first}}"
 
 
 def runs(task):
     """Report what a node would, which names new volumes after their task."""
     container = task.spec.container_spec
-    paths = DECLARED[container.image]
+    paths = DECLARED.get(container.image, ())  # the proxy has none
     given = anonymous_volumes.given_names(container)
+    kept = [path for path in paths if path != "/code"]
     return TaskStatus(
         state=TaskState.RUNNING,
         container_status=ContainerStatus(),
         image_volumes=paths,
-        anonymous_volumes={path: given.get(path, f"of-{task.id}") for path in paths},
+        anonymous_volumes={path: given.get(path, f"of-{task.id}") for path in kept},
     )
 
 
@@ -64,7 +69,7 @@ class Stacks(Cluster):
         return anonymous_volumes.given_names(self.task().spec.container_spec)
 
     def service(self):
-        [service] = self.store.view().find(Service)
+        [service] = self.store.view().find(Service, name="s_db")
         return service
 
     async def install(self, release):
@@ -84,14 +89,14 @@ async def cluster(tmp_path, monkeypatch):
 
 
 async def test_an_images_volume_outlasts_a_release_without_it_and_a_lost_node(cluster):
-    await cluster.deploy("image: 'ledger:1'")
+    await cluster.deploy(f"{{image: 'ledger:1', {STATEFUL}}}")
     first = cluster.task()
     assert cluster.volumes() == {"/store": f"of-{first.id}"}
-    assert "/store" not in (await cluster.deploy("image: 'ledger:1'")).stderr
+    assert "/store" not in (await cluster.deploy(f"{{image: 'ledger:1', {STATEFUL}}}")).stderr
     assert cluster.task().id == first.id
 
-    await cluster.deploy("image: 'ledger:2'")
-    assert not update_order.kept_volume(cluster.service())
+    await cluster.deploy(f"{{image: 'ledger:2', {STATEFUL}}}")
+    assert not local_volumes.volume_record_names(cluster.service())
     await cluster.run("service rollback s_db")
     assert cluster.volumes() == {"/store": f"of-{first.id}"}
 
@@ -155,6 +160,10 @@ async def test_a_database_is_guarded_as_on_a_named_volume(cluster, text, said):
         ("{image: 'kafka:4', deploy: {labels: {shoal.volumes: anywhere}}}", False),
         ("{image: 'ledger:1', deploy: {labels: {shoal.volumes: anywhere}}}", False),
         ("image: 'ledger:2'", False),
+        ("image: 'ledger:1'", False),
+        ("{image: 'ledger:1', deploy: {labels: {shoal.volumes: home}}}", True),
+        ("image: 'postgres:17'", True),
+        ("{image: 'postgres:17', command: sleep 1d}", False),
         ("image: 'redis:7'", False),
         ("{image: 'redis:7', command: '--appendonly yes'}", True),
     ],
@@ -167,6 +176,68 @@ async def test_only_a_task_with_data_waits_for_its_node(cluster, text, waits):
     assert (f"waits for {node}" in str(await cluster.problems("s"))) is waits
     await cluster.power(node, on=True)
     assert (cluster.task().node_id == node) is waits
+
+
+@pytest.mark.parametrize(
+    ("text", "starts_first"),
+    [
+        (f"{{image: 'ledger:1', {START_FIRST}}}", True),
+        (f"{{image: 'ledger:1', {ROUTED}}}", True),
+        (f"{{image: 'postgres:17', command: sleep 1d, {ROUTED}}}", True),
+        (f"{{image: 'kafka:4', {START_FIRST}}}", True),
+        (f"{{image: 'postgres:17', {START_FIRST}}}", False),
+    ],
+)
+async def test_only_a_database_on_its_volume_stops_first_unasked(cluster, text, starts_first):
+    await cluster.deploy(text)
+    await cluster.run("service update --force s_db")
+    assert update_order.is_start_first(cluster.service()) is starts_first
+
+
+async def test_an_app_serves_beside_its_successor_in_an_update_and_a_drain(cluster):
+    def wanted():
+        return [task for task in cluster.store.view().find(Task) if task.desired_state.to_run]
+
+    await cluster.deploy(f"{{image: 'ledger:1', {START_FIRST}}}")
+    first, volumes = cluster.task(), cluster.volumes()
+    cluster.outcome = lambda task: TaskStatus(state=TaskState.STARTING)
+    await cluster.run("service update --env-add A=b s_db")
+    assert [task.node_id for task in wanted()] == [first.node_id] * 2
+    cluster.outcome = runs
+    await cluster.wait(40)
+    assert cluster.task().id != first.id
+    assert cluster.volumes() == volumes
+
+    cluster.outcome = lambda task: TaskStatus(state=TaskState.STARTING)
+    await cluster.run(f"node update --availability drain {first.node_id}")
+    assert sorted(task.status.state for task in wanted()) == [TaskState.STARTING, TaskState.RUNNING]
+    cluster.outcome = runs
+    await cluster.wait(40)
+    assert cluster.task().node_id != first.node_id
+
+
+async def test_a_service_starts_with_new_volumes_after_its_removal(cluster):
+    await cluster.deploy("image: 'postgres:17'")
+    before = cluster.volumes()
+    await cluster.run("service rm s_db")
+    # This cluster has no reaper.
+    gone = [*cluster.store.view().find(Task), *cluster.store.view().find(Service)]
+    await cluster.store.update(lambda tx: [tx.delete(type(one), one.id) for one in gone])
+    assert (await cluster.deploy("image: 'postgres:16'")).exit_code == 0
+    assert cluster.volumes()[DATA].startswith("s_db-var-lib-postgresql-data-")
+    assert cluster.volumes() != before
+
+
+async def test_an_app_gets_a_named_volume_in_place_of_its_images(cluster):
+    await cluster.deploy("image: 'ledger:1'")
+    result = await cluster.deploy("{image: 'ledger:1', volumes: ['/srv/new:/store']}")
+    assert result.exit_code == 0, result.exception
+
+
+async def test_a_volume_that_its_node_renews_is_named_as_lost(cluster):
+    await cluster.deploy("image: 'site:1'")
+    assert not cluster.volumes()
+    assert "loses the files in /code" in str(await cluster.problems("s"))
 
 
 async def test_the_label_ends_the_wait_for_a_containers_own_files(cluster):
