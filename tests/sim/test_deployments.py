@@ -535,7 +535,7 @@ async def test_a_replica_without_room_beside_its_files_fails_the_deployment(clus
     await use_scheduler(cluster)
     assert (await cluster.deploy(release(1))).state == "succeeded"
     ended = await cluster.deploy(release(2))
-    assert (ended.state, len(running(cluster.tasks("web")))) == ("failed", 1)
+    assert (ended.state, len(cluster.tasks("app"))) == ("failed", 1)
     assert "has its volume data" in ended.error
 
 

@@ -86,8 +86,8 @@ async def test_a_plan_fails_if_a_constraint_excludes_the_node_with_the_rights(cl
     ("image", "volumes", "warns"),
     [
         ("worker", ["cache:/cache", "logs:/logs"], False),
-        ("worker", ["cache:/cache"], True),
-        ("postgres", ["cache:/var/lib/postgresql/data", "logs:/logs"], True),
+        ("rabbitmq", ["cache:/var/lib/rabbitmq"], True),
+        ("rabbitmq", ["cache:/var/lib/rabbitmq", "logs:/logs"], True),
     ],
 )
 async def test_replicas_that_a_shared_volume_keeps_together_need_no_warning(
@@ -100,6 +100,14 @@ async def test_replicas_that_a_shared_volume_keeps_together_need_no_warning(
     if not warns:
         assert cluster.nodes_of("worker") == cluster.nodes_of("server")
         assert "replicas" not in str(await cluster.problems())
+
+
+@pytest.mark.parametrize("command", ["plan", "deploy -d"])
+async def test_a_new_database_with_several_replicas_changes_nothing(cluster, command):
+    worker = {"image": "postgres", "volumes": ["cache:/var/lib/postgresql/data"], "scale": 3}
+    result = await cluster.attempt(cluster.line(command, server=SERVER, worker=worker))
+    assert "s_worker cannot have several replicas" in str(result.exception)
+    assert "s_server" not in (await cluster.run("service ls")).output
 
 
 @pytest.mark.parametrize(
