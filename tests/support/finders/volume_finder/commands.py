@@ -77,6 +77,8 @@ class Commands:
                 if history.list_deployments(self._cluster.store.view(), STACK):
                     self._judge.rolled_back(self.specs(), confirmed=())
                 self._told(api.services.warnings(old.id))
+            case ["service", "rebalance", name]:
+                await api.rebalancing.rebalance_service(name, force="--force" in one)
             case ["service", "rm", name]:
                 await api.services.remove(name)
                 self._told()
