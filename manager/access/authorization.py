@@ -32,7 +32,7 @@ from manager.queries.visibility import is_visible
 from manager.routes import proxy_service
 from manager.specs.backup_job_names import backup_job_name, restore_job_name
 from manager.specs.local_volumes import volume_mounts
-from manager.specs.outdated_tasks import without_default_log_driver
+from manager.specs.outdated_tasks import as_written, without_default_log_driver
 from manager.store.change import Event
 from manager.store.view import View
 from manager.volume_rules import records
@@ -107,12 +107,17 @@ def authorize_exec(view: View, task: Task, caller: Caller) -> None:
     if service is None:
         raise Hidden(f"task {task.id} not found")
     # During an update, a task can have an earlier spec than its service.
-    spec = replace(service.spec, task_template=without_default_log_driver(task, service))
-    as_running = replace(service, spec=spec)
+    as_running = replace(service, spec=_spec_of_task(task, service))
     try:
         _check_service(ReferenceChecker(view, view, caller), as_running, caller)
     except (Forbidden, Hidden) as error:
         raise Forbidden(f"exec in service {service.spec.name} is refused: {error}") from None
+
+
+def _spec_of_task(task: Task, service: Service) -> ServiceSpec:
+    """Return the spec that `task` was deployed with, without what the leader has added."""
+    template = as_written(without_default_log_driver(task, service), service)
+    return replace(service.spec, task_template=template)
 
 
 def _is_by_product(
@@ -246,10 +251,7 @@ def _check_succession(
     # Earlier tasks run beside the new ones, and a failed update brings the earlier spec back.
     tasks = view.find(Task, service_id=new.id)
     live = {id(task.spec): task for task in tasks if not task.status.state.has_ended}
-    running = [
-        replace(old.spec, task_template=without_default_log_driver(task, old))
-        for task in live.values()
-    ]
+    running = [_spec_of_task(task, old) for task in live.values()]
     try:
         for spec in (old.spec, new.previous_spec or old.spec, *running):
             for found in spec_allow_list.service_violations(spec):

@@ -14,7 +14,8 @@ from common.errors import Forbidden
 from common.model.extension_labels import STACK
 from common.model.node import Node, NodeDescription
 from common.model.service import Service
-from common.model.task import TaskState
+from common.model.task import Task, TaskState
+from common.volumes import anonymous_volumes
 from node.listeners.leader_proxy import CALLER_HEADER
 from tests.support import build
 from tests.unit.node.api.access.backup_job import back_up_by
@@ -125,6 +126,16 @@ async def test_a_node_without_a_list_of_volumes_blocks_only_new_ones(api):
     assert (await api.deploy(service("shop_b", **volume("shop_b"))))[0] == 403
     assert (await api.update("deploy", "shop_web", image("web:2")))[0] == 200
     assert (await api.call("deploy", "POST", "/services/shop_web/exec", {"Cmd": ["sh"]}))[0] == 201
+
+
+async def test_a_kept_anonymous_volume_is_no_right_from_an_admin(api):
+    [web] = api.store.view().find(Service, name="shop_web")
+    [task] = api.store.view().find(Task, service_id=web.id)
+    container = anonymous_volumes.with_names(task.spec.container_spec, {"/store": "f" * 64})
+    task = replace(task, spec=replace(task.spec, container_spec=container))
+    await api.store.update(lambda tx: tx.put(task))
+    assert (await api.call("deploy", "POST", "/services/shop_web/exec", {"Cmd": ["sh"]}))[0] == 201
+    assert (await api.update("deploy", "shop_web", image("web:2")))[0] == 200
 
 
 async def test_the_proxy_is_only_for_admins(api):
