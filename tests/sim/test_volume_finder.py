@@ -29,6 +29,9 @@ CASES = {
         "deploy db name=db2 mounts=logs replicas=2 report mounts=logs; "
         "deploy --no-prune db name=db most=1; deploy --no-prune db replicas=0"
     ),
+    "a reader starts the volume of a stopped database anew": (
+        "deploy db replicas=0 report; scale report 0; forget data; scale report 1"
+    ),
     "a second stack": "deploy web; second-stack",
     "a second stack that would wait": "deploy db; second-stack; stack-rm",
     "a rollback after an upgrade": (

@@ -86,8 +86,12 @@ class BackupJobs:
                 before = event.old.copies if isinstance(event.old, VolumeRecord) else ()
                 names = {user for copy in (*before, *record.copies) for user in copy.users}
                 is_lost = record.is_outdated or any(copy.is_lost for copy in record.copies)
-                self._dirty |= {  # a service is no user yet while its first task waits
-                    id: None for id, name in self._names.items() if is_lost or name.lower() in names
+                # A service is no user while its first task waits, or while it is scaled to 0.
+                is_for_all = is_lost or _has_home_again(event.old, record)
+                self._dirty |= {
+                    id: None
+                    for id, name in self._names.items()
+                    if is_for_all or name.lower() in names
                 }
             case Service() as service:
                 if event.action == "remove":
@@ -177,6 +181,11 @@ def is_job_outdated(view: View, service: Service, template: Service, job: Servic
         return True
     wanted = backup_job_spec(service, template.spec, nodes, job)
     return _coverage(job.spec) != _coverage(wanted)
+
+
+def _has_home_again(old: object, new: VolumeRecord) -> bool:
+    """Whether a task has started a volume anew whose files were given up."""
+    return isinstance(old, VolumeRecord) and bool(old.key and not old.home and new.home)
 
 
 def _coverage(job: ServiceSpec) -> tuple[object, ...]:
