@@ -37,6 +37,7 @@ class PathChange(NamedTuple):
     is_volume: bool
     deployed: Files
     sent: Files
+    former: Files  # of a path that is mounted again: what it had when it was last mounted
     has_new_choice: bool = False  # of --path
     inner_paths: Collection[str] = ()  # mounted paths whose files `sent` leaves out
     declined: Collection[str] = ()  # deployed files that a conflict keeps out of their volume
@@ -183,7 +184,8 @@ class FileMerge:
 
     def _needs_yes(self, change: PathChange, name: str, before: ProjectFile | None) -> bool:
         """Return whether the sent file may be a leftover of its computer, and would change this."""
-        if before is not None and _has_same_content(before, change.sent[name]):
+        known = before or change.former.get(name)
+        if known is not None and _has_same_content(known, change.sent[name]):
             return False
         if self._is_old_command or name in self._tracked:
             return False
@@ -203,7 +205,7 @@ class FileMerge:
         if is_in_repository or (self._origins.has_git and not is_new_in_export):
             return True
         # Without git, a file is the author's, unless programs write to its directory.
-        began_empty = all(file.data is None for file in change.deployed.values())
+        began_empty = all(file.data is None for file in (change.deployed or change.former).values())
         has_local_run = change.path in self._checkout.paths_with_local_run
         return change.is_volume and (began_empty or has_local_run)
 

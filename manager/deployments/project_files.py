@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from common.compose import stack_labels
 from common.compose.stack_labels import MountDecision
-from common.errors import Invalid
+from common.errors import Conflict, Invalid
 from common.model import project_mounts
 from common.model.caller_context import current_caller, non_admin_caller
 from common.model.cluster import Cluster
@@ -58,7 +58,7 @@ def complete(
     if not mounts:
         return replace(spec, checkout=None, file_origins=None), []
     deployed = _with_renamed_paths(_read_deployed(view, spec.name), spec, mounts)
-    changes = _changes(spec, mounts, deployed)
+    changes = _changes(view, spec, mounts, deployed)
     if is_rollback:
         merged = {change.path: _roll_back(change, deployed) for change in changes}
         origins = _origins_after_rollback(spec.file_origins or FileOrigins(), deployed.origins)
@@ -185,7 +185,7 @@ def _inner_name(path: str, name: str) -> str:
 
 
 def _changes(
-    spec: StackSpec, mounts: Mapping[str, ProjectMount], deployed: _Deployed
+    view: View, spec: StackSpec, mounts: Mapping[str, ProjectMount], deployed: _Deployed
 ) -> list[PathChange]:
     """Return the paths whose files are sent. The others keep their archives."""
     secrets = {
@@ -201,17 +201,37 @@ def _changes(
         before = deployed.decisions.get(path)
         after = decisions.get(path)
         inner_paths = _inner_paths(path, decisions, kept)
+        is_back = before is not None and path not in deployed.files
         change = PathChange(
             path=path,
             is_volume=mounts[path].kind == "volume",
             deployed=_deployed_files(path, inner_paths, deployed),
             sent=sent,
+            former=_former_files(view, spec.name, path, after) if is_back else {},
             has_new_choice=bool(before and after and before.choice != after.choice),
             inner_paths=inner_paths,
             declined=deployed.declined,
         )
         changes.append(change)
     return changes
+
+
+def _former_files(view: View, stack: str, path: str, now: MountDecision | None) -> Files:
+    """Return what `path` had when it was last mounted, if that was with the same storage."""
+    for past in history.list_deployments(view, stack):
+        spec = contents.unpack(past).stack
+        mount = _mounts_by_path(spec.services).get(path)
+        if mount is None:
+            continue
+        then = _decisions(spec.labels).get(path)
+        if then is None or now is None or (then.kind, then.source) != (now.kind, now.source):
+            return {}
+        try:
+            secrets = contents.rollback_spec(view, past).secrets
+        except Conflict:  # somebody has removed one
+            return {}
+        return _unpack(mount, {secret.name: secret.data for secret in secrets}) or {}
+    return {}
 
 
 def _inner_paths(path: str, decisions: Mapping[str, MountDecision], kept: set[str]) -> set[str]:

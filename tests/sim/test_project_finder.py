@@ -114,6 +114,10 @@ CASES = {
         "start; deploy ann; edit bob config/app.ini; deploy ci; upload ann config/app.ini; "
         "deploy ann fail guard"
     ),
+    "a path gets its former name and volume back": (
+        "start; deploy ann; app write config/users.yml; rename ann config; deploy ann +yes; "
+        "deploy bob +yes"
+    ),
     "a yes to a variable beside a colleague's key": (
         "start git; write ann site/tls.key; deploy ann; env bob TOKEN; deploy bob +yes"
     ),

@@ -267,6 +267,24 @@ def test_only_a_ci_job_adds_files_from_a_copy_without_git(team, mount):
     assert "./d/key is not in git" in team.run(DEPLOY, fails=True)
 
 
+@pytest.mark.parametrize("has_git", [False, True])
+def test_a_volume_that_is_mounted_again_asks_only_for_what_it_did_not_have(team, has_git):
+    mount = "./d:/d"
+    other = "./logs:/logs"
+    if has_git:
+        commit(team, "ann", compose(mount, other))
+    team.enter("ann", compose(mount, other) | {"d/tls.key": "production"})
+    team.run(DEPLOY)
+    team.enter("ann", compose(other))
+    team.run(f"{DEPLOY} --accept-losses")
+    if has_git:
+        team.enter("ann", compose(mount, other) | {"d/tls.key": "development"})
+        assert "./d/tls.key is not in git" in team.run(DEPLOY, fails=True)
+    team.enter("ann", compose(mount, other) | {"d/tls.key": "production"})
+    team.run(DEPLOY)
+    assert files(team) == {"/d/tls.key": "production"}
+
+
 def test_a_volume_that_began_empty_takes_no_files_unasked(team):
     team.enter("ann", compose("./d:/d"))
     team.run(DEPLOY)
