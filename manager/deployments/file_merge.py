@@ -37,7 +37,7 @@ class PathChange(NamedTuple):
     is_volume: bool
     deployed: Files
     sent: Files
-    former: Files  # of a path that is mounted again: what it had when it was last mounted
+    former: Files  # of a path that is mounted again: its last files, and those that it replaces
     has_new_choice: bool = False  # of --path
     inner_paths: Collection[str] = ()  # mounted paths whose files `sent` leaves out
     declined: Collection[str] = ()  # deployed files that a conflict keeps out of their volume
@@ -153,14 +153,15 @@ class FileMerge:
                 files[name] = before
                 continue
             is_harmless = name in change.declined and not self._needs_yes(change, name, None)
-            if self._needs_yes(change, name, before) and not is_harmless:
+            known = before or change.former.get(name)
+            if self._needs_yes(change, name, known) and not is_harmless:
                 if self._checkout.keep_files:
                     if before is not None:
                         files[name] = before
                     continue
                 is_entitled = may_add if before is None else self._is_own(name)
                 if not is_entitled or not _is_plain_copy(change, name):
-                    losses.append(self._entry_loss(change, name, before))
+                    losses.append(self._entry_loss(change, name, known))
             if before is None or self._is_form_edited(change, name):
                 files[name] = file
             else:
@@ -184,8 +185,7 @@ class FileMerge:
 
     def _needs_yes(self, change: PathChange, name: str, before: ProjectFile | None) -> bool:
         """Return whether the sent file may be a leftover of its computer, and would change this."""
-        known = before or change.former.get(name)
-        if known is not None and _has_same_content(known, change.sent[name]):
+        if before is not None and _has_same_content(before, change.sent[name]):
             return False
         if self._is_old_command or name in self._tracked:
             return False

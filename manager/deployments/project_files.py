@@ -44,6 +44,7 @@ class _Deployed(NamedTuple):
     origins: FileOrigins
     last_owner: str  # who has last sent files
     declined: Collection[str]  # files that a conflict keeps out of their volume
+    former: Mapping[str, Files]  # see `PathChange.former`
 
 
 def complete(
@@ -58,7 +59,9 @@ def complete(
     if not mounts:
         return replace(spec, checkout=None, file_origins=None), []
     deployed = _with_renamed_paths(_read_deployed(view, spec.name), spec, mounts)
-    changes = _changes(view, spec, mounts, deployed)
+    if not is_rollback:
+        deployed = _with_former_files(view, deployed, spec, mounts)
+    changes = _changes(spec, mounts, deployed)
     if is_rollback:
         merged = {change.path: _roll_back(change, deployed) for change in changes}
         origins = _origins_after_rollback(spec.file_origins or FileOrigins(), deployed.origins)
@@ -118,6 +121,7 @@ def _read_deployed(view: View, name: str) -> _Deployed:
         origins=origins or _origins_of_0_5_0(decisions, files, last_owner),
         last_owner=last_owner,
         declined=file_conflicts.declined_files(view, name),
+        former={},
     )
 
 
@@ -135,18 +139,66 @@ def _with_renamed_paths(deployed: _Deployed, spec: StackSpec, paths: Collection[
     renamed = renamed_paths.new_file_names(deployed.files, deployed.decisions, after)
     by_name = {name: file for archive in deployed.files.values() for name, file in archive.items()}
     files = dict(deployed.files)
-    in_git = set(deployed.origins.in_git)
-    inherited = set(deployed.origins.inherited)
-    senders = dict(deployed.origins.senders)
+    origins = deployed.origins
     for path, names in renamed.items():
         files[path] = {new: by_name[old] for old, new in names.items()}
-        in_git |= {new for old, new in names.items() if old in in_git}
-        inherited |= {new for old, new in names.items() if old in inherited}
-        senders |= {new: senders[old] for old, new in names.items() if old in senders}
-    origins = replace(
-        deployed.origins, in_git=tuple(in_git), inherited=tuple(inherited), senders=senders
-    )
+        origins = _with_new_names(origins, names)
     return deployed._replace(files=files, origins=origins)
+
+
+def _with_new_names(origins: FileOrigins, names: Mapping[str, str]) -> FileOrigins:
+    """Return `origins` in which each new name has that of its old one."""
+    in_git = set(origins.in_git)
+    inherited = set(origins.inherited)
+    senders = dict(origins.senders)
+    in_git |= {new for old, new in names.items() if old in in_git}
+    inherited |= {new for old, new in names.items() if old in inherited}
+    senders |= {new: senders[old] for old, new in names.items() if old in senders}
+    return replace(origins, in_git=tuple(in_git), inherited=tuple(inherited), senders=senders)
+
+
+def _with_former_files(
+    view: View, deployed: _Deployed, spec: StackSpec, mounts: Mapping[str, ProjectMount]
+) -> _Deployed:
+    """Return `deployed` with the files to which a path is compared that is mounted again."""
+    dropped = {
+        mount.target: mount.source
+        for service in deployed.services.values()
+        for mount in _mounts(service)
+        if mount.source in deployed.files and mount.source not in mounts
+    }
+    decisions = _decisions(spec.labels)
+    former = {}
+    origins = deployed.origins
+    for path, mount in mounts.items():
+        if path not in deployed.decisions or path in deployed.files:
+            continue
+        files = dict(_last_files(view, spec.name, path, decisions.get(path)))
+        if replaced := dropped.get(mount.target):
+            archive = deployed.files[replaced]
+            names = {old: _full_name(path, _inner_name(replaced, old)) for old in archive}
+            files |= {new: archive[old] for old, new in names.items()}
+            origins = _with_new_names(origins, names)
+        former[path] = files
+    return deployed._replace(former=former, origins=origins)
+
+
+def _last_files(view: View, stack: str, path: str, now: MountDecision | None) -> Files:
+    """Return what `path` had when it was last mounted, if that was with the same storage."""
+    for past in history.list_deployments(view, stack):
+        spec = contents.unpack(past).stack
+        mount = _mounts_by_path(spec.services).get(path)
+        if mount is None:
+            continue
+        then = _decisions(spec.labels).get(path)
+        if then is None or now is None or (then.kind, then.source) != (now.kind, now.source):
+            return {}
+        try:
+            secrets = contents.rollback_spec(view, past).secrets
+        except Conflict:  # somebody has removed one
+            return {}
+        return _unpack(mount, {secret.name: secret.data for secret in secrets}) or {}
+    return {}
 
 
 def _decisions(labels: Mapping[str, str]) -> dict[str, MountDecision]:
@@ -185,7 +237,7 @@ def _inner_name(path: str, name: str) -> str:
 
 
 def _changes(
-    view: View, spec: StackSpec, mounts: Mapping[str, ProjectMount], deployed: _Deployed
+    spec: StackSpec, mounts: Mapping[str, ProjectMount], deployed: _Deployed
 ) -> list[PathChange]:
     """Return the paths whose files are sent. The others keep their archives."""
     secrets = {
@@ -201,37 +253,18 @@ def _changes(
         before = deployed.decisions.get(path)
         after = decisions.get(path)
         inner_paths = _inner_paths(path, decisions, kept)
-        is_back = before is not None and path not in deployed.files
         change = PathChange(
             path=path,
             is_volume=mounts[path].kind == "volume",
             deployed=_deployed_files(path, inner_paths, deployed),
             sent=sent,
-            former=_former_files(view, spec.name, path, after) if is_back else {},
+            former=deployed.former.get(path, {}),
             has_new_choice=bool(before and after and before.choice != after.choice),
             inner_paths=inner_paths,
             declined=deployed.declined,
         )
         changes.append(change)
     return changes
-
-
-def _former_files(view: View, stack: str, path: str, now: MountDecision | None) -> Files:
-    """Return what `path` had when it was last mounted, if that was with the same storage."""
-    for past in history.list_deployments(view, stack):
-        spec = contents.unpack(past).stack
-        mount = _mounts_by_path(spec.services).get(path)
-        if mount is None:
-            continue
-        then = _decisions(spec.labels).get(path)
-        if then is None or now is None or (then.kind, then.source) != (now.kind, now.source):
-            return {}
-        try:
-            secrets = contents.rollback_spec(view, past).secrets
-        except Conflict:  # somebody has removed one
-            return {}
-        return _unpack(mount, {secret.name: secret.data for secret in secrets}) or {}
-    return {}
 
 
 def _inner_paths(path: str, decisions: Mapping[str, MountDecision], kept: set[str]) -> set[str]:

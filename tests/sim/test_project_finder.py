@@ -118,6 +118,14 @@ CASES = {
         "start; deploy ann; app write config/users.yml; rename ann config; deploy ann +yes; "
         "deploy bob +yes"
     ),
+    "a key that was added between a rename and the rename back": (
+        "start git; deploy ann; app write config/users.yml; rename ann config; "
+        "write ann config/signing.key; deploy ann +yes; rename ann config; deploy ann +yes"
+    ),
+    "CI without git renames a path back": (
+        "start git export ci-admin; deploy ann; rename ann config; deploy ann +yes; "
+        "rename ann config; edit ann config/app.ini; deploy ci +yes"
+    ),
     "a yes to a variable beside a colleague's key": (
         "start git; write ann site/tls.key; deploy ann; env bob TOKEN; deploy bob +yes"
     ),
