@@ -434,7 +434,8 @@ class Judge:
                     self._counted.discard(copy)
                 elif machine.is_connected:
                     self._counted.add(copy)
-                if machine.is_connected and not self.main[volume] <= copy.writes:
+                can_know = machine.is_connected and volume not in self._unheard
+                if can_know and not self.main[volume] <= copy.writes:
                     self._outdated.add(copy)
 
     def not_running(self) -> list[str]:
