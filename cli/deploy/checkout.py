@@ -73,10 +73,11 @@ def read_checkout(
         raise CliError(f"--keep-env: stack {name} has no stored variables; leave the flag out")
     remembered = stored.options if stored is not None else None
     with_shell = remembered_options.with_shell(given, os.environ)
+    unread_env_files = with_shell.env_files if keep_env else ()
     if keep_env:  # a file that is not read must not become the stack's
         with_shell = with_shell._replace(env_files=())
     options, flags = remembered_options.recall(
-        with_shell, remembered, request.directory, os.path.exists
+        with_shell, remembered, request.directory, os.path.exists, unread_env_files
     )
     request = replace(
         request, name=name, stored=stored, overwrite_env=overwrite_env, keep_env=keep_env

@@ -50,8 +50,12 @@ def recall(
     stored: ContentOptions | None,
     directory: Path,
     exists: Callable[[Path], bool],
+    unread_env_files: tuple[str, ...] = (),
 ) -> Recalled:
-    """Take each option that is not `given` from `stored`. Raises Invalid."""
+    """Take each option that is not `given` from `stored`. Raises Invalid.
+
+    `unread_env_files` were named beside --keep-env. They approve stored ones of the same names.
+    """
     stored = stored or ContentOptions()
     left_out = ContentOptions(
         files=() if given.files else _repeatable(stored.files, directory, exists),
@@ -62,9 +66,12 @@ def recall(
         keeps_other_services=given.prune is None and stored.keeps_other_services,
     )
     flags = list(format_flags(left_out))
-    if flags and stored.is_untrusted:
+    unnamed = flags
+    if left_out.env_files == unread_env_files:
+        unnamed = list(format_flags(replace(left_out, env_files=())))
+    if unnamed and stored.is_untrusted:
         raise Invalid(
-            f"the role deploy has deployed the stack with {' '.join(flags)}, which needs your "
+            f"the role deploy has deployed the stack with {' '.join(unnamed)}, which needs your "
             "approval; give these options or others, or add --trust-env"
         )
     base = _find_base(left_out.files, directory, exists) if left_out.files else directory

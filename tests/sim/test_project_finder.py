@@ -126,6 +126,13 @@ CASES = {
         "start git export ci-admin; deploy ann; rename ann config; deploy ann +yes; "
         "rename ann config; edit ann config/app.ini; deploy ci +yes"
     ),
+    "--keep-env beside the --env-file that CI has chosen": (
+        "start env-file; copy-env ci ann; deploy ci; env bob API_KEY; deploy bob +keep"
+    ),
+    "a rename with an ignored leftover": (
+        "start git ignore; deploy ann; app write uploads/invoice.txt; run ann uploads/photo.jpg; "
+        "rename ann uploads; deploy ann +yes"
+    ),
     "a yes to a variable beside a colleague's key": (
         "start git; write ann site/tls.key; deploy ann; env bob TOKEN; deploy bob +yes"
     ),

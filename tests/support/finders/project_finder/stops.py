@@ -32,7 +32,9 @@ class Reasons:
         if not listed:
             is_justified = self.has_untrusted_options and "--trust-env" in refusal
             is_about_files = any(path in refusal for path in self.files)
-            return [] if is_justified or is_about_files else [refusal]
+            # A new name with local leftovers is refused before the leader can list the data loss.
+            is_about_data = self.moves_data and "add only: --rename-volume" in refusal
+            return [] if is_justified or is_about_files or is_about_data else [refusal]
         unjustified = [line for line in listed if not self._justifies(line)]
         if unjustified == listed:
             return listed

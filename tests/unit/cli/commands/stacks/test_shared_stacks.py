@@ -175,6 +175,16 @@ def test_the_options_of_another_role_choose_no_file(team, upgrade):
     assert "--env-file live.env, which needs your approval" in refusal(team)
 
 
+def test_keep_env_approves_only_the_env_file_that_is_named_beside_it(team):
+    be(team, "pr", {"live.env": "A=1"})
+    team.run("stack deploy --overwrite-env --env-file live.env s")
+    be(team, "ci", {"live.env": f"LIVE={KEY}", "other.env": ""})
+    for flags in ("", "--env-file other.env"):
+        said = team.run(f"stack deploy --keep-env {flags} s", fails=True)
+        assert "--env-file live.env, which needs your approval" in said
+    team.run("stack deploy --keep-env --env-file live.env s")
+
+
 def test_the_choice_of_another_role_sends_no_ignored_file(team):
     compose = COMPOSE % "volumes: ['./data:/data']"
     files = {"compose.yaml": compose, "data/a": "a", ".gitignore": "key\n"}
