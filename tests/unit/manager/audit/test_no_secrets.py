@@ -22,6 +22,7 @@ PUBLIC = {
     "mode", "name", "node_id", "order", "protocol", "publish_mode", "release", "repository",
     "secret_name", "spread_descriptor", "stacks", "stop_signal", "subnet", "target", "type", "user",
     "scope", "volume", "Mount.source", "VolumeAttachment.source", "RouteMaintenance.allow",
+    "Access.env_from",
 }  # fmt: skip
 # Users may give labels and options the names of public fields.
 KEYS = ("name", "image", "Image", "user", "token")

@@ -70,7 +70,7 @@ class Port:
         tls.load_cert_chain(files / "cert.pem", files / "key.pem")
         der = ssl.PEM_cert_to_DER_cert((files / "cert.pem").read_text())
         end = dt.datetime.max.replace(tzinfo=dt.UTC)
-        found = SimpleNamespace(name=name, role=role, stacks=("*",), expires_at=end)
+        found = SimpleNamespace(name=name, role=role, stacks=("*",), env_from=(), expires_at=end)
         self.accesses[hashlib.sha256(der).hexdigest()] = [found] if role else []
         return lambda: self._kept(asyncio.open_connection(*self.address, ssl=tls))
 
