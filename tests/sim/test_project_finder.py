@@ -133,6 +133,9 @@ CASES = {
         "start git ignore; deploy ann; app write uploads/invoice.txt; run ann uploads/photo.jpg; "
         "rename ann uploads; deploy ann +yes"
     ),
+    "env set for an unused line of .env": (
+        "start; deploy ann; dev-env ann; deploy ann; set ann DEBUG"
+    ),
     "a yes to a variable beside a colleague's key": (
         "start git; write ann site/tls.key; deploy ann; env bob TOKEN; deploy bob +yes"
     ),

@@ -72,6 +72,12 @@ class Observer:
                     return Path(point.source, point.subpath, rest)
         return None
 
+    def is_only_in_project_file(self, name: str) -> bool:
+        """Whether a variable is stored for ${NAME}, although services get it through env_file:."""
+        stacks = self._cluster.store.view().all(Stack)
+        files = (stored_env_values(stack.inputs)[PROJECT] for stack in stacks if stack.inputs)
+        return any(name in file for file in files) and name not in self.stored_values()
+
     def stored_values(self) -> dict[str, str]:
         """Return the stored variables, each from the file through which the services get it."""
         (stack,) = self._cluster.store.view().all(Stack)

@@ -266,7 +266,10 @@ class Team:
 
     def _set(self, checkout: Checkout, name: str, *words: str) -> None:
         text = self._text("set")
-        self._change_variable(checkout, ["set", STACK, f"{name}={text}"], name, text, words)
+        line = ["set", STACK, f"{name}={text}"]
+        if self._observer.is_only_in_project_file(name):  # a plain `set` would change it there
+            line += ["--file", checkout.layout.env_file(name)]
+        self._change_variable(checkout, line, name, text, words)
 
     def _unset(self, checkout: Checkout, name: str, *words: str) -> None:
         if self._judge.current.values[name].text is not None:
