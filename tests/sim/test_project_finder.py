@@ -154,6 +154,15 @@ def test_a_sequence_that_has_failed_keeps_the_rules(finder, name):
     assert result.broken is None, "\n".join(result.log)
 
 
+@pytest.mark.xfail(strict=True, reason="under a new name, a missing directory counts as emptied")
+def test_a_renamed_directory_that_the_checkout_lacks_keeps_its_files(finder):
+    steps = (
+        "start git; write ann uploads/README; deploy ann; app write uploads/invoice.txt; "
+        "remove ann uploads/README; rename ann uploads; deploy ann +keep"
+    )
+    assert finder.run(steps.split("; ")).broken is None
+
+
 @pytest.mark.parametrize("seed", range(8))
 def test_a_random_sequence_keeps_the_rules(finder, seed):
     result = finder.run(sequence(seed))
