@@ -26,6 +26,7 @@ from common.compose import stack_spec
 from common.compose.build_config import BuildConfig
 from common.compose.container_spec import Spec
 from common.compose.project import Project
+from common.compose.stack_labels import PATHS
 from common.compose.swarm_ignored_keys import DeployedStack
 from common.compose.variable_usage import collect_stack_inputs, stored_source
 from common.errors import Invalid
@@ -156,7 +157,8 @@ def _resolve_paths(
 ) -> list["ResolvedPath"]:
     """Raise Invalid with the problems of the files and paths, and those of the cluster."""
     paths: list[ResolvedPath] = []
-    if choices.path_flags or "x-shoal" in project.tree or _uses_host_paths(spec):
+    has_choices = choices.path_flags or "x-shoal" in project.tree
+    if has_choices or PATHS in deployed.labels or _uses_host_paths(spec):
         # Imported here, as it takes long.
         from cli.project_paths.resolve_mounts import resolve_relative_mounts
 

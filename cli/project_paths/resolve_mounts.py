@@ -93,7 +93,8 @@ def resolve_relative_mounts(
             "the files"
         )
     binds = (mount for service in stack["Services"] for mount in bind_mounts(service))
-    if not uses and all(mount.get("ReadOnly") for mount in binds):
+    has_decisions = PATHS in deployed.labels  # they outlast their mounts, as the volumes do
+    if not uses and not has_decisions and all(mount.get("ReadOnly") for mount in binds):
         return []
     known = DeployedPaths()
     if client is not None:

@@ -268,9 +268,9 @@ def test_only_a_ci_job_adds_files_from_a_copy_without_git(team, mount):
 
 
 @pytest.mark.parametrize("has_git", [False, True])
-def test_a_volume_that_is_mounted_again_asks_only_for_what_it_did_not_have(team, has_git):
+@pytest.mark.parametrize("other", ["./logs:/logs", "/etc/hosts:/hosts:ro", "/scratch"])
+def test_a_volume_that_is_mounted_again_asks_only_for_what_it_did_not_have(team, has_git, other):
     mount = "./d:/d"
-    other = "./logs:/logs"
     if has_git:
         commit(team, "ann", compose(mount, other))
     team.enter("ann", compose(mount, other) | {"d/tls.key": "production"})
