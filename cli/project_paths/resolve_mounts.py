@@ -3,7 +3,7 @@
 import os
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -393,13 +393,32 @@ class _Paths:
         if before is None or is_deleted:
             self._check_ignored(path)
             return replace(decision, parts=0, ignored=())
-        if self._local[path] == "missing" and before.parts and self._options.leader_compares:
-            emptied = self._checkout.read_missing_directory(self._sources[path])
-            if emptied is not None and not decision.is_file:
-                self._files[path] = emptied  # the leader keeps all other files
-                return replace(decision, parts=0, ignored=before.ignored)
+        is_compared = self._local[path] == "missing" and self._options.leader_compares
+        if is_compared and (files := self._read_missing(path, before)) is not None:
+            self._files[path] = files  # the leader keeps all that has not left git
+            return replace(decision, parts=0, ignored=before.ignored)
         rewrite_mounts.reuse_archive_secrets(self._stack, path, before.parts)
         return replace(decision, parts=before.parts, ignored=before.ignored, consent=before.consent)
+
+    def _read_missing(self, path: str, before: MountDecision) -> UploadSelection | None:
+        """Return what to say about a missing path; None if its own archive can stay as it is."""
+        source = self._sources[path] if before.parts else self._former_source(before)
+        if source is None:
+            return None
+        emptied = None if before.is_file else self._checkout.read_missing_directory(source)
+        if emptied is None and not before.parts:  # only the leader can pass on another's archive
+            return UploadSelection([], [], [], unsent=[""])
+        return emptied
+
+    def _former_source(self, decision: MountDecision) -> Path | None:
+        """Return where the checkout had the files of a path that has got another's volume."""
+        place = PurePosixPath(decision.source, decision.subpath)
+        for old, earlier in sorted(self._deployed.decisions.items(), reverse=True):
+            top = PurePosixPath(earlier.source, earlier.subpath)
+            is_dropped = earlier.kind == "volume" and earlier.parts and old not in self._uses
+            if is_dropped and place.is_relative_to(top):
+                return Path(os.path.normpath(self._project.root / old / place.relative_to(top)))
+        return None
 
     def _check_approved(self, request: ReadRequest, files: UploadSelection) -> None:
         """Raise Invalid if only the choice of a role with other rights would send some `files`."""

@@ -139,6 +139,10 @@ CASES = {
     "a yes to a variable beside a colleague's key": (
         "start git; write ann site/tls.key; deploy ann; env bob TOKEN; deploy bob +yes"
     ),
+    "a renamed directory that the checkout lacks": (
+        "start git; write ann uploads/README; deploy ann; app write uploads/invoice.txt; "
+        "remove ann uploads/README; rename ann uploads; deploy ann +keep"
+    ),
 }
 
 
@@ -152,15 +156,6 @@ def finder():
 def test_a_sequence_that_has_failed_keeps_the_rules(finder, name):
     result = finder.run(CASES[name].split("; "))
     assert result.broken is None, "\n".join(result.log)
-
-
-@pytest.mark.xfail(strict=True, reason="under a new name, a missing directory counts as emptied")
-def test_a_renamed_directory_that_the_checkout_lacks_keeps_its_files(finder):
-    steps = (
-        "start git; write ann uploads/README; deploy ann; app write uploads/invoice.txt; "
-        "remove ann uploads/README; rename ann uploads; deploy ann +keep"
-    )
-    assert finder.run(steps.split("; ")).broken is None
 
 
 @pytest.mark.parametrize("seed", range(8))

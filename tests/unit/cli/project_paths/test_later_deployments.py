@@ -494,6 +494,22 @@ def test_a_missing_directory_loses_only_what_has_left_git(team):
     assert_no_change(team)
 
 
+@pytest.mark.parametrize("old", ["./d", "./d/in"])
+@pytest.mark.parametrize("has_left_git", [False, True])
+def test_so_does_a_missing_directory_with_a_new_name(team, old, has_left_git):
+    commit(team, "ann", compose("./d:/d") | {f"{old}/a": "a"})
+    team.enter("ann", {f"{old}/photo": "p"})
+    team.run(DEPLOY)
+    target = old.removeprefix(".")
+    if has_left_git:
+        shutil.rmtree("d")
+    commit(team, "ann", compose(f"./new:{target}"))
+    team.run(f"{DEPLOY} --rename-volume {old}=./new")
+    assert set(files(team).values()) == ({"p"} if has_left_git else {"a", "p"})
+    assert mounts(team)[0].removed == (("a",) if has_left_git else ())
+    assert_no_change(team)
+
+
 def write_private_files():
     Path("d/live").mkdir()
     Path("d/live/cert").symlink_to("../archive/cert")
