@@ -6,6 +6,7 @@ the leader, and has a store in memory.
 
 import asyncio
 import contextlib
+import os
 import random
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
@@ -183,5 +184,6 @@ async def api_daemon(directory: Path, patch: pytest.MonkeyPatch) -> AsyncIterato
     )
     await builds.close()
     await networks.close()
+    os.close(home)
     await images.close()
     await store.close()

@@ -121,8 +121,9 @@ class DeviceFilters:
     def is_available(self) -> bool:
         """Whether this process may load BPF programs for devices. This is tested by loading one."""
         if self._available is None:
+            program = assemble(device_filter_program([]))
             try:
-                self._load(device_filter_program([]))
+                os.close(bpf_syscall.load_program(bpf_syscall.CGROUP_DEVICE, program))
             except OSError:
                 self._available = False
             else:
