@@ -33,6 +33,7 @@ from common.protocol.exec import BackupDownload, ExecRequest
 from common.protocol.port_checks import PortCheck, PortReport
 from common.protocol.task_usage import TaskUsage
 from common.volumes.image_settings import telling_variables
+from common.waiting import at_most
 from worker.agent import container_config, inherited_files, routed_port_check
 from worker.agent.connection_draining import drain_connections
 from worker.agent.copy_and_port_forward import start_copy_or_forward
@@ -75,6 +76,7 @@ _PATHS_MAX, _PATH_MAX = 32, 512  # of an image's volumes, because each status is
 _PROVEN_MAX = 1000  # services whose last good spec is remembered
 # Runtimes whose sockets the node can see, unlike those of gVisor. "" is the built-in one.
 _KERNEL_SOCKETS = ("", "runc", "crun")
+_EXIT_NOTICE_S = 5.0  # for the shim's report that a process has ended
 
 
 class Executor(Protocol):
@@ -137,7 +139,10 @@ class Executor(Protocol):
         ...
 
     async def listeners(self, task_id: str) -> Listeners | None:
-        """Return the ports at which the task listens, or None if the node cannot see them."""
+        """Return the ports at which the task listens, or None if the node cannot see them.
+
+        If that is because the task has ended, `container_state` shows its end afterwards.
+        """
         ...
 
     async def check_ports(self, check: PortCheck) -> PortReport:
@@ -448,9 +453,14 @@ class EngineExecutor:
             return None
         names = (text.partition("/")[0] for text in container.record.config.exposed_ports or ())
         exposed = {int(name) for name in names if name.isdecimal()}
+        seen = _seen(container)
         try:
             return await read_in_thread(read_listeners, container.pid, exposed)
         except OSError:
+            # The process has ended, and the engine learns that a moment later. Until then, the
+            # task would pass for one that runs, with ports that cannot be seen.
+            async with at_most(_EXIT_NOTICE_S):
+                await self.wait_changed(task_id, seen)
             return None
 
     def _running_container(self, task_id: str) -> RunningContainer | None:
