@@ -232,6 +232,8 @@ def advance(
 ) -> Service:
     """Plan the next step of the update. Return the service with its new update status."""
     service = context.service
+    if is_paused(service):
+        _take_back_unstarted(context, task_plan)
     _close_surplus(context, task_plan)
     if is_paused(service):
         _stop_held_back(context, task_plan)
@@ -309,6 +311,20 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> None:
             surplus = clean  # the update begins again when the group can spare the member
         for task in surplus:
             task_plan.set_desired_state(task, TaskState.SHUTDOWN)
+
+
+def _take_back_unstarted(context: ServiceContext, task_plan: TaskPlan) -> None:
+    """Give up the new tasks that have not started, in slots where the update has not failed.
+
+    A task may crash just after the update has gone on to the next slot, which keeps its old task.
+    """
+    for slot in task_plan.slots().values():
+        if len(slot.active) < 2 or not _runs(context, slot) or _failure(context, slot) is not None:
+            continue
+        clean = _clean(context, slot)
+        if all(task.status.state < TaskState.STARTING for task in clean):
+            for task in clean:
+                task_plan.set_desired_state(task, TaskState.SHUTDOWN)
 
 
 def _stop_held_back(context: ServiceContext, task_plan: TaskPlan) -> None:

@@ -194,6 +194,34 @@ async def test_an_update_is_paused_after_the_first_failure(world: World) -> None
     assert world.images(web) == ["web:3"] * 4
 
 
+@pytest.mark.parametrize("order", ["stop-first", "start-first"])
+async def test_a_crash_spares_the_replica_whose_successor_is_still_being_prepared(
+    world: World, monkeypatch: pytest.MonkeyPatch, order: str
+) -> None:
+    web = await create_running(world, 2, UpdateConfig(order=order))
+    usual = world.agents._next
+
+    def slow(view: View, task: Task) -> tuple[TaskState, float]:
+        state, wait_s = usual(view, task)
+        return state, 2.0 if task.status.state is TaskState.ASSIGNED else wait_s
+
+    def new_tasks() -> list[Task]:
+        return [task for task in world.tasks() if image_of(task) == "web:2"]
+
+    monkeypatch.setattr(world.agents, "_next", slow)
+    await world.update(web, image="web:2")
+    await until(world.store, lambda _: len(new_tasks()) == 2, "the update is at the second slot")
+    [first] = running(new_tasks())
+    failed = replace(first.status, state=TaskState.FAILED)
+    await world.put(replace(first, status=failed))
+    await world.state(web, "paused")
+    await asyncio.sleep(120)
+    assert sorted(world.images(web)) == ["web:1", "web:2"]
+    await world.update(web)
+    await world.state(web, "completed")
+    assert world.images(web) == ["web:2"] * 2
+
+
 async def test_an_update_without_changes_resumes_a_paused_update(world: World) -> None:
     world.agents.fails["bad"] = TaskState.FAILED
     web = await create_running(world, 2, FAST, restart=RestartPolicy(delay=SECOND))
