@@ -21,7 +21,7 @@ from common.volumes.database_table import REDIS
 from common.volumes.image_settings import ImageSettings, reported_settings
 from common.volumes.service_kind import ServiceKind, classify, classify_task
 from manager.specs import extensions
-from manager.specs.local_volumes import ANYWHERE, anonymous_names
+from manager.specs.local_volumes import ANYWHERE, anonymous_names, is_stateful
 from manager.store.view import View
 
 _PERSISTENCE = re.compile(
@@ -115,14 +115,26 @@ def data_loss_risks(
     if keeps_volumes and spec.mode.is_single:
         kept |= {*anonymous_volumes.lasting_paths(container, declared.volumes if declared else ())}
     kept |= anonymous_volumes.given_names(container).keys()
-    text, mounts = "loses the files in {} whenever its task is replaced", _mounts(container)
     return [
-        Problem.for_service(
-            service, text.format(path), _remedy(spec, path, mounts), [reason], "warning"
-        )
+        _risk(service, container, path, reason)
         for path, reason in ephemeral_paths(spec.labels, container, declared).items()
         if path not in kept or path in renewed
     ]
+
+
+def _risk(service: Service, container: ContainerSpec, path: str, reason: str) -> Problem:
+    text = f"loses the files in {path} whenever its task is replaced"
+    remedy = _remedy(service.spec, path, _mounts(container))
+    slots = [one.slot for one in service.anonymous_volumes if one.is_mounted and one.target == path]
+    if slots and not service.spec.mode.is_single:
+        text = (
+            f"keeps the files in {path} only for replica {slots[0]}, so the others start without "
+            "them, and may lose their own"
+        )
+        one_replica = "if all clients need the same files, go back to one replica"
+        # Several servers are refused on a named volume.
+        remedy = one_replica if is_stateful(service) else one_replica + OR + remedy
+    return Problem.for_service(service, text, remedy, [reason], "warning")
 
 
 def _mounts(container: ContainerSpec) -> dict[str, Mount]:

@@ -87,6 +87,7 @@ def _check_change(view: View, service: Service, *, lists_losses: bool) -> Iterat
             )
     yield from _check_first_start(view, service)
     yield from _check_renamed_volumes(view, service, lists_losses=lists_losses)
+    yield from _check_left_anonymous_volumes(view, service)
     yield from _check_paths_outside(view, service)
     yield from _check_bind_mounts(view, service)
     yield from _check_scaled_bind_mounts(view, service)
@@ -292,6 +293,28 @@ def _predecessors(view: View, service: Service) -> list[Service]:
         for other in view.all(Service)
         if other.pending_delete and consumers.service_stack(other.spec) == stack
     ]
+
+
+def _check_left_anonymous_volumes(view: View, service: Service) -> Iterator[Problem]:
+    """Yield the anonymous volumes of a removed service whose name the new `service` has."""
+    stack = consumers.service_stack(service.spec)
+    if not stack or service.previous_spec is not None or view.find(Task, service_id=service.id):
+        return
+    named = local_volumes.sources_by_mount_path(service)
+    left = view.find(VolumeRecord, anonymous_of=consumers.consumer_name(service))
+    for record in sorted(left, key=lambda record: record.created_at, reverse=True):
+        volume, path, copies = record.id, record.anonymous_path, records.existing_copies(record)
+        if not copies or path in named or consumers.services_mounting(view, volume):
+            continue
+        written = path.replace("$", "$$")
+        if consumers.owning_stack(view, record) in ("", stack):
+            yield Problem.for_service(
+                service,
+                f"starts without the files that it had in {path} before its removal, which stay "
+                f"in volume {volume} on {format_node_names(copies[:SHOWN_MAX])}",
+                f'if it needs them, write "- {volume}:{written}" in the volumes of the service, '
+                f'and "{volume}: {{external: true}}" in those of the file',
+            )
 
 
 def _check_paths_outside(view: View, service: Service) -> Iterator[Problem]:

@@ -52,9 +52,9 @@ def runs(task):
 
 
 class Stacks(Cluster):
-    async def deploy(self, text, *, flags=""):
+    async def deploy(self, text, *, flags="", **keys):
         """Deploy the service `db`, and return the command's result."""
-        self.file.write_text(json.dumps({"services": {"db": yaml.safe_load(text)}}))
+        self.file.write_text(json.dumps({"services": {"db": yaml.safe_load(text)}, **keys}))
         result = await self.attempt(
             f"stack deploy -d --resolve-image never {flags} -f {self.file} s"
         )
@@ -71,6 +71,12 @@ class Stacks(Cluster):
     def service(self):
         [service] = self.store.view().find(Service, name="s_db")
         return service
+
+    async def remove(self):
+        await self.run("service rm s_db")
+        # This cluster has no reaper.
+        gone = [*self.store.view().find(Task), *self.store.view().find(Service)]
+        await self.store.update(lambda tx: [tx.delete(type(one), one.id) for one in gone])
 
     async def install(self, release):
         for name in ("m1", "m2", "m3"):
@@ -135,6 +141,18 @@ async def test_only_one_replica_has_the_volume_after_scaling_up(cluster):
     assert given == {1: volumes, 2: {}, 3: {}}
     await cluster.run("service scale -d s_db=0", "service scale -d s_db=1")
     assert cluster.volumes() == volumes
+
+
+@pytest.mark.parametrize(("labels", "advises_a_name"), [(STATEFUL, False), ("init: true", True)])
+async def test_scaling_up_says_which_replica_keeps_the_files(cluster, labels, advises_a_name):
+    await cluster.deploy(f"{{image: 'ledger:1', {labels}}}")
+    result = await cluster.attempt("service scale -d s_db=2")
+    assert result.exit_code == 0, result.exception
+    [warning] = (line for line in result.stderr.splitlines() if " in /store " in line)
+    assert "keeps the files in /store only for replica 1" in warning
+    assert ("db-store:/store" in warning) is advises_a_name
+    await cluster.wait(40)
+    assert "loses the files in /store" not in str(await cluster.problems("s"))
 
 
 @pytest.mark.parametrize(
@@ -219,13 +237,32 @@ async def test_an_app_serves_beside_its_successor_in_an_update_and_a_drain(clust
 async def test_a_service_starts_with_new_volumes_after_its_removal(cluster):
     await cluster.deploy("image: 'postgres:17'")
     before = cluster.volumes()
-    await cluster.run("service rm s_db")
-    # This cluster has no reaper.
-    gone = [*cluster.store.view().find(Task), *cluster.store.view().find(Service)]
-    await cluster.store.update(lambda tx: [tx.delete(type(one), one.id) for one in gone])
+    await cluster.remove()
     assert (await cluster.deploy("image: 'postgres:16'")).exit_code == 0
     assert cluster.volumes()[DATA].startswith("s_db-var-lib-postgresql-data-")
     assert cluster.volumes() != before
+
+
+@pytest.mark.parametrize("starts_empty", [True, False])
+async def test_the_deployment_after_a_removal_says_how_to_mount_the_old_volume(
+    cluster, starts_empty
+):
+    text = f"{{image: 'ledger:1', {STATEFUL}}}"
+    assert "its removal" not in (await cluster.deploy(text)).stderr
+    old, node = cluster.volumes()["/store"], cluster.task().node_id
+    await cluster.remove()
+    if starts_empty:
+        said = (await cluster.deploy(text)).stderr
+        assert f"before its removal, which stay in volume {old} on {node}" in said
+        assert f'"- {old}:/store"' in said
+        assert f'"{old}: {{external: true}}"' in said
+        assert "its removal" not in (await cluster.deploy(text)).stderr
+    mounted = f"{{image: 'ledger:1', volumes: ['{old}:/store'], {STATEFUL}}}"
+    result = await cluster.deploy(mounted, volumes={old: {"external": True}})
+    assert result.exit_code == 0, result.exception
+    assert "its removal" not in result.stderr
+    assert [mount.source for mount in cluster.task().spec.container_spec.mounts] == [old]
+    assert cluster.task().node_id == node
 
 
 async def test_an_app_gets_a_named_volume_in_place_of_its_images(cluster):
