@@ -93,9 +93,10 @@ def add(
     stored, host = made["Access"], known[0] if known else made["Host"]
     host = f"[{host.strip('[]')}]" if ":" in host else host
     click.echo(f"{name} may {_rights(stored)} until {stored['ExpiresAt'][:10]}. To use it:")
+    # SHOAL_HOST would win over DOCKER_HOST, and mostly leads to an admin's login.
     click.echo(
         f"export DOCKER_HOST=tcp://{host}:{made['Port']} DOCKER_TLS_VERIFY=1 "
-        f"DOCKER_CERT_PATH={shlex.quote(str(directory))}"
+        f"DOCKER_CERT_PATH={shlex.quote(str(directory))} SHOAL_HOST=''"
     )
     if made["Warning"]:
         click.echo(f"warning: {made['Warning']}", err=True)

@@ -1,12 +1,13 @@
 """Tests the requests of commands for containers, and how they use the answers."""
 
+import shlex
 from pathlib import Path
 from typing import Any
 
 import click
 import pytest
 
-from cli.client.client import Client
+from cli.client.client import Client, default_host
 from cli.client.errors import ApiError, CliError
 from cli.commands.containers import container_run, container_stats
 from cli.flags import cluster_volume, container_create, flag_types, network, resource_limits
@@ -528,11 +529,15 @@ def test_prune_asks_about_all_that_its_filter_removes(kind: str, wanted: str) ->
     assert str(invoke(kind, "prune", "--filter", wanted).exception).endswith(f"unused {kind}s")
 
 
-def test_access_add_prints_a_valid_ipv6_host(
+def test_access_add_prints_variables_that_lead_to_the_manager_also_with_ipv6(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     made = dict.fromkeys(("CA", "Certificate", "Key", "Warning"), "")
     access = {"Role": "admin", "ExpiresAt": "2030-01-01"}
     Daemon(monkeypatch, {"/shoal/access": {**made, "Access": access, "Port": 2376}})
     flags = ("--role", "admin", "--manager-name", "::1", "--out", str(tmp_path))
-    assert "tcp://[::1]:2376" in invoke("access", "add", *flags, "ann").output
+    exported = invoke("access", "add", *flags, "ann").output.splitlines()[-1]
+    monkeypatch.setenv("SHOAL_HOST", "ssh://root@m1")
+    for assignment in shlex.split(exported)[1:]:
+        monkeypatch.setenv(*assignment.split("=", 1))
+    assert default_host() == ("tcp://[::1]:2376", "DOCKER_HOST")
