@@ -600,6 +600,19 @@ def test_without_a_git_program_a_clone_deploys_what_it_generates(team, monkeypat
     assert files(team) == {"/d/a": "a", "/d/b": "b", "/d/version": "2", "/dist/index.html": "2"}
 
 
+def test_a_second_sender_of_a_generated_directory_needs_the_flag(team):
+    commit(team, "ann", compose("./dist:/dist:ro") | {".gitignore": "dist\n"})
+    team.enter("ann", {"dist/index.html": "1"})
+    team.run(f"{DEPLOY} --path ./dist=copy")
+    clone(team, "ci")
+    team.enter("ci", {"dist/index.html": "2"})
+    assert "--path ./dist=copy" in team.run(DEPLOY, fails=True)
+    team.run(f"{DEPLOY} --path ./dist=copy")
+    team.enter("ci", {"dist/index.html": "3"})
+    team.run(DEPLOY)
+    assert files(team) == {"/dist/index.html": "3"}
+
+
 def test_a_strict_umask_makes_no_directory_private(team):
     team.enter("ann", compose("./d:/d", "./.ssh:/s") | {"d/in/a": "a", ".ssh/config": "c"})
     subprocess.run(["chmod", "-R", "go=", "."], check=True)
