@@ -143,6 +143,10 @@ CASES = {
         "start git; write ann uploads/README; deploy ann; app write uploads/invoice.txt; "
         "remove ann uploads/README; rename ann uploads; deploy ann +keep"
     ),
+    "a line of env_file: that a colleague has added again": (
+        "start one-env; deploy ann; env ci DEBUG; deploy ci +yes; copy-env bob ann; "
+        "deploy bob +yes; dev-env ann; deploy ann"
+    ),
 }
 
 

@@ -14,12 +14,14 @@ ENV_SET = "env set"
 class Value(NamedTuple):
     """`sources` has who stored it, and all who have deployed the same value since.
 
-    `Checkout.sender` stands for both the caller and the file.
+    `Checkout.sender` stands for both the caller and the file. With `env_file: .env`, a line for
+    ${NAME} is stored twice, and only the copy for env_file: can be removed and added again.
     """
 
     text: str | None = None
     sources: frozenset[str] = frozenset()
     stored_by: str = ""
+    copied_by: str | None = None  # who has added that copy again; "" while it is removed
 
 
 Values = Mapping[str, Value]
@@ -54,6 +56,12 @@ def check_deployment(
             if name in offered and offered[name] != text:
                 _check_ignored(name, old, offered[name], command)
             values[name] = old
+    if "one-env" in checkout.layout.traits:
+        for name in offered.keys() & INTERPOLATED:
+            if offered[name] is None:
+                values[name] = values[name]._replace(copied_by="")
+            elif values[name].copied_by == "":
+                values[name] = values[name]._replace(copied_by=checkout.sender)
     return values
 
 
@@ -91,7 +99,8 @@ def reasons_to_stop(values: Values, checkout: Checkout) -> Iterator[str]:
     for name, text in offered_values(checkout).items():
         old = values[name]
         is_stored = old.text is not None or ENV_SET in old.sources
-        if is_stored and text != old.text and old.stored_by != checkout.sender:
+        owners = {old.stored_by, old.copied_by or old.stored_by}
+        if is_stored and text != old.text and owners != {checkout.sender}:
             yield name
     if checkout.is_role:
         return
