@@ -147,6 +147,10 @@ CASES = {
         "start one-env; deploy ann; env ci DEBUG; deploy ci +yes; copy-env bob ann; "
         "deploy bob +yes; dev-env ann; deploy ann"
     ),
+    "--keep-env takes a rollback past a database's new volume": (
+        "start; deploy ann; rename ann data; deploy ann +yes; app write data/rows; set ann DEBUG; "
+        "rollback ann +keep"
+    ),
 }
 
 

@@ -25,6 +25,7 @@ class Reasons:
     variables: Collection[str] = ()
     moves_data: bool = False
     has_untrusted_options: bool = False
+    with_keep_env: "Reasons | None" = None  # that flag takes a rollback to another deployment
 
     def needless(self, refusal: str) -> list[str]:
         """Return the parts of `refusal` that nothing justifies."""

@@ -260,6 +260,9 @@ class Team:
         command = Command("rollback", checkout.owner, goes_back=True, names_target="--to" in line)
         now = self._observer.look()
         reasons = self._judge.reasons_to_stop_rollback(now, target.number, command)
+        if other := history.last_other_release(deployments):
+            further = self._judge.reasons_to_stop_rollback(now, other.number, command)
+            reasons.with_keep_env = Reasons(moves_data=further.moves_data)
         if outcome := self._insist(checkout, line, command, words, reasons):
             self._judge.rolled_back(command, outcome)
             self._check_visibility()
@@ -339,6 +342,8 @@ class Team:
                 raise Broken("a refused command has begun a deployment", answer.text)
             if "--keep-env" in command.flags and "no earlier release" in answer.text:
                 return None
+            if "--keep-env" in command.flags:
+                reasons = reasons.with_keep_env or reasons
             if needless := reasons.needless(answer.text):
                 raise Broken(f"{command.verb} stops needlessly", "\n".join(needless))
             printed = _PRINTED_FLAG.findall(answer.text)
