@@ -151,6 +151,10 @@ CASES = {
         "start; deploy ann; rename ann data; deploy ann +yes; app write data/rows; set ann DEBUG; "
         "rollback ann +keep"
     ),
+    "a rollback to a deployment whose file has left git since": (
+        "start git; deploy ann; untrack ann config/users.yml; deploy ann; deploy bob fail guard; "
+        "pull bob; deploy bob"
+    ),
 }
 
 

@@ -76,6 +76,9 @@ class Judge:
         origins = stops.origins_after(self.current.origins, outcome.after, checkout)
         release = Release(checkout.layout, files, values, command.shell, origins=origins)
         self._arrive(release, command, outcome)
+        if last is None:  # the latest deployment stands for this one, also in a rollback to it
+            number = max(self.releases)
+            self.releases[number] = dataclasses.replace(self.releases[number], origins=origins)
         if outcome.has_succeeded and outcome.after.images["web"] != f"web:{checkout.layout.tag}":
             raise Broken("a release does not arrive", outcome.after.images["web"])
 
