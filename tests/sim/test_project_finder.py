@@ -155,6 +155,9 @@ CASES = {
         "start git; deploy ann; untrack ann config/users.yml; deploy ann; deploy bob fail guard; "
         "pull bob; deploy bob"
     ),
+    "the volume's side of a file that has deployed content": (
+        "start; deploy ann; upload ann config/app.ini; edit ann config/app.ini; choose ann volume"
+    ),
 }
 
 

@@ -44,6 +44,11 @@ class FileJudge:
         """Return the deployed files that are known not to have arrived."""
         return {name for volume, name in self._declined if volume == now.volume_of(name)}
 
+    def is_replaceable(self, now: Production, name: str) -> bool:
+        """Whether Shoal has created a file, and it has deployed content, as after `stack cp`."""
+        history = self._histories.get((now.volume_of(name), name))
+        return history is not None and now.text_of(name) in history.replaceable
+
     def touched(self, volume: str, name: str) -> None:
         if history := self._histories.get((volume, name)):
             history.is_touched = True

@@ -235,7 +235,10 @@ class Team:
 
     def _choose(self, checkout: Checkout, side: str, *words: str) -> None:
         self._clone_if_ci(checkout)
-        conflicts = self._judge.files.conflicts(self._observer.look(), checkout.files())
+        now = self._observer.look()
+        conflicts = self._judge.files.conflicts(now, checkout.files())
+        if side == "volume":  # the flag acts only on a conflict, and such a file may have none
+            conflicts = [one for one in conflicts if not self._judge.files.is_replaceable(now, one)]
         if not conflicts or checkout.layout != self._judge.current.layout:
             return
         command = Command("deploy", checkout.owner, sides=dict.fromkeys(conflicts, side))
