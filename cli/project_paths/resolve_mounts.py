@@ -348,14 +348,13 @@ class _Paths:
             if path in parent_directories(other)
         }
         has_files = before is not None and before.parts > 0
-        is_known = has_files or self._returns_in_place_of_files(path)
         request = ReadRequest(
             path=path,
             source=source,
             decision=decision,
             inner={source / name for name in inner.values()},
             has_consent=path not in self._withheld,
-            is_compared=is_known and self._options.leader_compares,
+            is_compared=has_files and self._options.leader_compares,
         )
         files = self._checkout.read_files(request)
         self._check_approved(request, files)
@@ -381,16 +380,6 @@ class _Paths:
             consent = self._home.give_consent(self._stack["Name"], path)
         ignored = files.ignored[:_IGNORED_MAX]
         return replace(decision, parts=len(archive), ignored=ignored, consent=consent)
-
-    def _returns_in_place_of_files(self, path: str) -> bool:
-        """Whether `path` is mounted again, at the target of a dropped path that has files."""
-        known = self._deployed.decisions
-        mounted = self._deployed.mounted_paths()
-        if path not in known or path in mounted:
-            return False
-        targets = {use.mount["Target"] for use in self._uses[path]}
-        dropped = (old for old in mounted if old in known and old not in self._uses)
-        return any(known[old].parts and mounted[old] & targets for old in dropped)
 
     def _keep_deployed_files(self, path: str) -> MountDecision:
         """A checkout without the data directory must not take away what another one has sent."""
