@@ -45,7 +45,7 @@ def shell_reads(lines: Iterable[EnvLine], shell: Collection[str]) -> dict[str, s
 
 
 def unsafe_uses(project: Project, *, is_admin: bool) -> dict[str, str]:
-    """Return the untrusted variables that could reach this computer's files or shell, and how.
+    """Map each untrusted variable that could read local files or the environment to the reason.
 
     The leader asks an admin for no proof of the right to an image, so more uses count for one.
     """

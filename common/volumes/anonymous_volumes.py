@@ -16,7 +16,7 @@ from common.model import project_mounts
 from common.model.mounts import Mount, VolumeOptions
 from common.model.task import ContainerSpec
 
-COUNT_MAX = 32  # for one service
+COUNT_MAX = 32  # the most anonymous volumes that are kept for one service
 _NAME_MAX = 200  # restores and moves add an ending
 _ORIGIN = "shoal.anonymous"
 _RENEWED = "shoal.renewed"
@@ -26,7 +26,7 @@ _SCRATCH = ("/tmp", "/var/tmp", "/var/cache", "/var/log", "/run", "/var/run")
 
 
 def lasting_paths(container: ContainerSpec, image_volumes: Iterable[str]) -> list[str]:
-    """Return the paths at which `container` has an anonymous volume that may hold data."""
+    """Return the mount points of the anonymous volumes that may hold persistent data."""
     mounts = {clean(mount.target): mount for mount in without_names(container).mounts}
     projects = {clean(mount.target) for mount in project_mounts.from_spec(container)}
     code = projects | {path for path, mount in mounts.items() if mount.type == "bind"}

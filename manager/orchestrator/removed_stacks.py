@@ -17,7 +17,7 @@ from common.model.volume import CopyState, VolumeCopy, VolumeRecord
 from common.release_versions import is_older
 from manager.store.view import Tx, View
 
-_RELEASE = "0.7.0"  # the first that has `Stack.leftover`
+_RELEASE = "0.7.0"  # the first release that can store `Stack.leftover`
 
 
 def retire(tx: Tx, stack: Stack) -> None:

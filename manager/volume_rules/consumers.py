@@ -219,7 +219,7 @@ def _kinds(
         image = service_kind.stored_settings(env)
         spec = service.spec
         kind = service_kind.classify(spec.labels, own, image, name=spec.name, assumed=assumed)
-        # A sidecar shares the env file and the volume of its server, and neither may wait for that.
+        # A sidecar with the database's env file and volume is no second server, so neither waits.
         may_be_sidecar = kind.is_presumed and not is_same_image
         if may_be_sidecar and (image is not None or _are_siblings(one, other)):
             return kind._replace(is_database_server=False)

@@ -101,7 +101,8 @@ def _stays_together(
     if not shares_by_default(view, service, record):
         return False
     is_used = any(consumers.consumer_name(service) in copy.users for copy in record.copies)
-    if record.is_bind_mount:  # it may be on a file server, and the record notes only slot 1
+    if record.is_bind_mount:
+        # The path may be on NFS, and the record has only the first replica's node, so check tasks.
         tasks = filter(nodes.is_placed, consumers.tasks_mounting(view, service, record.id))
         return record.is_shared and is_used and all(t.node_id == record.home for t in tasks)
     if record.is_shared:

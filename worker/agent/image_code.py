@@ -16,7 +16,7 @@ _PROGRAM_STARTS = (b"\x7fELF", b"#!")
 
 
 def paths_with_code(layers: tuple[Path, ...], paths: Sequence[str]) -> list[str]:
-    """Return those of `paths` in which the image has a program, script or page. Raises OSError."""
+    """Return the `paths` under which the image has executables or web pages. Raises OSError."""
     if not layers:
         return []
     root = open_image_root(layers)
