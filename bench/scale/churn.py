@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from bench.scale.cluster import (
+    PORTS,
     Counter,
     Meter,
     Sim,
@@ -77,7 +78,8 @@ class QuickAgents:
             task = tx.get(Task, id)
             state = None if task is None else self._next(task)
             if task is not None and state is not None:
-                tx.put(replace(task, status=TaskStatus(state=state)))
+                ports = PORTS if state is _RUNNING else task.status.listening_ports
+                tx.put(replace(task, status=TaskStatus(state=state, listening_ports=ports)))
 
     def _next(self, task: Task) -> TaskState | None:
         state = task.status.state
@@ -188,6 +190,7 @@ async def rolling_update(case: str, replicas: int, node_count: int, parallelism:
             lambda: sim.services.update(service.id, service.version.index, changed),
         )
         playing.cancel()
+    assert all(task.awaited_ports for task in filter(is_new, sim.store.view().all(Task)))
     return Row(case, f"{parallelism} at a time", cost, replicas, late(sim))
 
 

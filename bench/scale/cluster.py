@@ -49,6 +49,7 @@ GIB = 1 << 30
 CPU = 1_000_000_000
 CHUNK = 500  # number of objects in one transaction when the cluster is filled
 RACKS = 20
+PORTS = (8080,)  # each running task listens there, so that its successor has to open them
 
 
 class Loopback:
@@ -295,7 +296,8 @@ def pending(service: Service, slot: int, id: str) -> Task:
 
 
 def running(task: Task, node_id: str) -> Task:
-    return replace(task, node_id=node_id, status=TaskStatus(state=TaskState.RUNNING))
+    status = TaskStatus(state=TaskState.RUNNING, listening_ports=PORTS)
+    return replace(task, node_id=node_id, status=status)
 
 
 def percentile(values: Sequence[float], share: float) -> float:
