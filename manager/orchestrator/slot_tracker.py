@@ -186,14 +186,17 @@ class SlotTracker:
 
     def _next_to_update(self, context: ServiceContext, view: View, most: int) -> Iterable[SlotKey]:
         found: list[SlotKey] = []
-        for key in list(self._waiting):
+        done: list[SlotKey] = []
+        for key in self._waiting:
             if len(found) == most:
                 break
             tasks = _tasks(view, context, key)
             if tasks and update.needs_replacement(context, tasks):
                 found.append(key)
             else:
-                del self._waiting[key]
+                done.append(key)
+        for key in done:
+            del self._waiting[key]
         return found
 
     def fill_empty_slots(self, context: ServiceContext, task_plan: TaskPlan, most: int) -> None:

@@ -296,6 +296,7 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> None:
     in the most advanced state is kept.
     """
     stop_first = not is_start_first(context.service)
+    gaps = _Gaps(context, task_plan)
     for slot in task_plan.slots().values():
         if len(slot.active) < 2 or not (clean := _clean(context, slot)):
             continue
@@ -303,7 +304,7 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> None:
         is_tight = best.stops_first and not is_paused(context.service)
         yields = stop_first or is_tight or tight_updates.must_make_room(context, task_plan, best)
         replaces = best.status.state is TaskState.RUNNING or (
-            yields and _is_prepared(context, best) and not _is_out_of_turn(context, task_plan, slot)
+            yields and _is_prepared(context, best) and not gaps.is_out_of_turn(slot)
         )
         surplus = [task for task in (slot.active if replaces else clean) if task is not best]
         is_gap = best.status.state is not TaskState.RUNNING
@@ -311,6 +312,7 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> None:
             surplus = clean  # the update begins again when the group can spare the member
         for task in surplus:
             task_plan.set_desired_state(task, TaskState.SHUTDOWN)
+        gaps.record(task_plan.slots()[slot.key])
 
 
 def _take_back_unstarted(context: ServiceContext, task_plan: TaskPlan) -> None:
@@ -343,17 +345,36 @@ def _stop_held_back(context: ServiceContext, task_plan: TaskPlan) -> None:
                 task_plan.set_desired_state(task, TaskState.SHUTDOWN)
 
 
-def _is_out_of_turn(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> bool:
-    """Whether stopping the old task of `slot` would take more replicas down than the update may.
+class _Gaps:
+    """Counts, at most once in a pass, the slots in which the update has stopped the old task."""
 
-    That happens if the update has skipped the slot, and its node comes back.
-    """
-    most = _rules(context.service).parallelism
-    if context.group or not (most and is_in_progress(context.service) and _runs(context, slot)):
-        return False
-    alone = (other for other in task_plan.slots().values() if len(other.active) == 1)
-    down = (other for other in alone if len(other.tasks) > 1 and not _runs(context, other))
-    return sum(waits_for_nodes(context, other) for other in down) >= most
+    def __init__(self, context: ServiceContext, task_plan: TaskPlan) -> None:
+        self._context = context
+        self._task_plan = task_plan
+        self._count: int | None = None
+
+    def is_out_of_turn(self, slot: Slot) -> bool:
+        """Whether stopping the old task of `slot` would take more replicas down than allowed.
+
+        That happens if the update has skipped the slot, and its node comes back.
+        """
+        context = self._context
+        most = parallelism(context.service)
+        if context.group or not (most and is_in_progress(context.service) and _runs(context, slot)):
+            return False
+        if self._count is None:
+            self._count = sum(map(self._is_gap, self._task_plan.slots().values()))
+        return self._count >= most
+
+    def record(self, slot: Slot) -> None:
+        """Count `slot`, which has had several active tasks until now."""
+        if self._count is not None:
+            self._count += self._is_gap(slot)
+
+    def _is_gap(self, slot: Slot) -> bool:
+        is_replaced = len(slot.tasks) > 1 and len(slot.active) == 1
+        context = self._context
+        return is_replaced and not _runs(context, slot) and waits_for_nodes(context, slot)
 
 
 def _is_prepared(context: ServiceContext, task: Task) -> bool:

@@ -1,6 +1,7 @@
 """Compares passes over some slots of a service with passes over all of them."""
 
 import asyncio
+import collections
 import random
 
 import pytest
@@ -65,6 +66,26 @@ async def test_a_pass_leaves_out_the_slots_that_only_wait_for_their_nodes(
     await world.update(service, image="web:2")
     await world.state(service, "completed")
     assert sorted(sizes)[len(sizes) // 2] <= 4
+
+
+async def test_the_work_for_each_task_does_not_grow_with_the_parallelism(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    looks, runs = collections.Counter(), update._runs
+
+    def counted(context, slot):
+        looks[context.service.spec.name] += 1
+        return runs(context, slot)
+
+    monkeypatch.setattr(update, "_runs", counted)
+    for name, parallelism in (("few", 6), ("many", 60)):
+        service = await world.create(
+            name, replicas=120, update=UpdateConfig(parallelism=parallelism)
+        )
+        await world.all_running(service, 120)
+        await world.update(service, image="web:2")
+        await world.state(service, "completed")
+    assert looks["many"] <= 1.5 * looks["few"]
 
 
 async def test_a_slot_in_progress_follows_the_loss_of_its_node(world: World) -> None:
