@@ -13,7 +13,7 @@ from common.model.cluster import Cluster
 from common.model.deployment import Deployment
 from common.model.stack import LeftoverVariables, Stack
 from common.model.stack_inputs import StackInputs
-from common.model.volume import CopyState, VolumeCopy, VolumeRecord
+from common.model.volume import VolumeRecord
 from common.release_versions import is_older
 from manager.store.view import Tx, View
 
@@ -35,8 +35,7 @@ def retire(tx: Tx, stack: Stack) -> None:
 def delete_without_volumes(tx: Tx) -> None:
     """Delete what is left of the removed stacks whose last volume has gone."""
     keepers = [stack for stack in tx.all(Stack) if stack.leftover is not None]
-    owners = _stacks_with_volumes(tx) if keepers else set()
-    for stack in (stack for stack in keepers if stack.spec.name not in owners):
+    for stack in (stack for stack in keepers if not _has_volumes(tx, stack.spec.name)):
         if stack.is_removed and stack.expiry is None:
             tx.delete(Stack, stack.id)
         else:  # a namesake, or an expiry that has not ended
@@ -68,7 +67,7 @@ def readable_leftover(view: View, name: str) -> StackInputs | None:
 
 def _leftover(view: View, name: str) -> LeftoverVariables | None:
     for stack in view.find(Stack, name=name):
-        if stack.spec.name == name and stack.leftover and name in _stacks_with_volumes(view):
+        if stack.spec.name == name and stack.leftover and _has_volumes(view, name):
             return stack.leftover
     return None
 
@@ -83,7 +82,7 @@ def _leftover_after_removal(view: View, stack: Stack) -> LeftoverVariables | Non
         return _leftover(view, name)
     if any(is_older(cluster.release, _RELEASE) for cluster in view.all(Cluster)):
         return None
-    if name not in _stacks_with_volumes(view):
+    if not _has_volumes(view, name):
         return None
     readers = {caller_key(past.via, past.by) for past in view.find(Deployment, stack=name)}
     readers.update(line.stored_by for file in stack.inputs.files for line in file.variables)
@@ -91,17 +90,5 @@ def _leftover_after_removal(view: View, stack: Stack) -> LeftoverVariables | Non
     return LeftoverVariables(inputs=inputs, readers=tuple(sorted(readers - {""})))
 
 
-def _stacks_with_volumes(view: View) -> set[str]:
-    records = (record for record in view.all(VolumeRecord) if not record.is_bind_mount)
-    return {_owner(record, copy) for record in records for copy in record.copies}
-
-
-def _owner(record: VolumeRecord, copy: VolumeCopy) -> str:
-    """Return the stack whose `rm --volumes` takes `copy`. A lost one may still be restored."""
-    if copy.is_missing and not copy.is_lost:
-        return ""
-    if copy.stack:
-        return copy.stack if record.owner in (None, copy.stack) else ""
-    if copy.state in (CopyState.FOUND, CopyState.MOUNTED):
-        return ""
-    return record.owner or ""
+def _has_volumes(view: View, stack: str) -> bool:
+    return view.has(VolumeRecord, stack=stack)

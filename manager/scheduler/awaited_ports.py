@@ -42,18 +42,16 @@ def _earlier_ports(view: View, task: Task) -> tuple[int, ...]:
     ports = last.status.listening_ports
     if ports is None:  # it has ended during its start
         ports = last.awaited_ports
-    return _without_dropped(view, task, ports) if ports else ()
+    return tuple(port for port in ports if not _is_dropped(view, task, port))
 
 
-def _without_dropped(view: View, task: Task, ports: tuple[int, ...]) -> tuple[int, ...]:
-    """Only the first replica of a release waits in vain for a port."""
-    for other in view.find(Task, service_id=task.service_id):
-        if other.spec_version != task.spec_version:  # much quicker to compare than the specs
-            continue
-        if other.status.is_up and other.awaited_ports and _has_run_spec(other, task):
-            dropped = set(other.awaited_ports).difference(other.status.listening_ports or ())
-            return tuple(port for port in ports if port not in dropped)
-    return ports
+def _is_dropped(view: View, task: Task, port: int) -> bool:
+    """Whether a replica of the release has waited in vain for `port`, and none has opened it."""
+    if task.spec_version is None:
+        return False
+    key = task.service_id, task.spec_version.index, port
+    is_missed = view.has(Task, awaited_port=(*key, False))
+    return is_missed and not view.has(Task, awaited_port=(*key, True))
 
 
 def _has_run_spec(old: Task, task: Task) -> bool:

@@ -5,11 +5,13 @@ import datetime as dt
 import pytest
 from msgspec.structs import replace
 
-from common.model.task import ContainerSpec, PortConfig, TaskState
+from common.model.base import Version
+from common.model.task import ContainerSpec, PortConfig, Task, TaskState
 from common.probes.listening_ports import lasting
 from manager.scheduler.awaited_ports import choose_awaited_ports
 from manager.verdicts.task_waits import closed_port_warnings
 from tests.support import build
+from tests.support.fakes.counted_reads import count_reads
 from tests.support.fakes.memory_proposer import memory_store
 
 WEB = build.service("web")
@@ -24,6 +26,7 @@ def task(image, listening=None, *, awaited=(), slot=1):
         slot=slot,
         node_id="m1",
         spec=build.task_spec(container_spec=ContainerSpec(image=image)),
+        spec_version=Version(index=100 + ("old", "new", "bad").index(image)),
         status=replace(made.status, listening_ports=listening),
         awaited_ports=awaited,
     )
@@ -57,6 +60,20 @@ async def view_with(tasks, service=WEB):
             (80,),
             id="a port that another replica has waited for in vain",
         ),
+        pytest.param(
+            [
+                task("old", (80,)),
+                task("new", (), awaited=(80,), slot=2),
+                task("new", (80,), awaited=(80,), slot=3),
+            ],
+            (80,),
+            id="a port that only one replica has not opened",
+        ),
+        pytest.param(
+            [task("old", (80,)), task("bad", (), awaited=(80,), slot=2)],
+            (80,),
+            id="a port that another release has not opened",
+        ),
     ],
 )
 async def test_a_task_awaits_what_its_slot_has_listened_at(earlier, expected):
@@ -76,6 +93,15 @@ async def test_a_task_awaits_what_its_slot_has_listened_at(earlier, expected):
 async def test_visitors_of_a_published_port_wait_for_no_other_port(port, expected):
     view = await view_with([task("old", (80, 9100))], build.service("web", ports=[port]))
     assert choose_awaited_ports(view, task("new")) == expected
+
+
+@pytest.mark.parametrize("opened", [(), (80,)])
+async def test_only_the_tasks_of_the_own_slot_are_read(monkeypatch, opened):
+    others = [task("new", opened, awaited=(80,), slot=slot) for slot in range(2, 100)]
+    view = await view_with([task("old", (80,)), *others])
+    reads = count_reads(monkeypatch)
+    assert choose_awaited_ports(view, task("new")) == opened
+    assert reads[Task] == 1
 
 
 async def test_a_port_that_was_not_opened_again_is_named():
