@@ -74,8 +74,9 @@ test-rest: ## the other tests that CI runs: simulations, the kernel, containers,
 
 # Only one apt-get can run at a time, so all that may call it is in this target.
 .PHONY: test-programs
-test-programs: packages
+test-programs: packages setup
 	@./tests/support/install/buildx.sh
+	@./tests/support/install/haproxy3.sh
 	@./console/build.sh
 
 .PHONY: conda-programs

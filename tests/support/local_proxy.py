@@ -28,12 +28,15 @@ from common.protocol.route_table import RouteChange, RouteEntry
 from lab.api import wait_until
 from manager.dispatcher.assignments import route_table as leader
 from tests.support import build
+from tests.support.paths import ROOT
 from tests.support.ports import free_port
 from worker.proxy import haproxy_config, haproxy_state
 from worker.proxy.haproxy_control import HAProxyControl
 from worker.proxy.route_table import RouteTable, ValidCertificateCache
 
 PROGRAM = shutil.which("haproxy", path=f"{os.environ['PATH']}:/usr/sbin")
+# The HAProxy of this computer, and the one of new machines, from tests/support/install/haproxy3.sh
+PROGRAMS = {"system": Path(PROGRAM or "haproxy"), "3.0": ROOT / ".venv/haproxy-3.0/haproxy"}
 
 
 class _Echo(BaseHTTPRequestHandler):
@@ -83,10 +86,16 @@ def routed(name: str, labels: Mapping[str, str]) -> Service:
     return replace(build.service(name, networks=(NETWORK_ID,), labels=full), id=name)
 
 
+def _listens(path: Path) -> bool:
+    with socket.socket(socket.AF_UNIX) as client:
+        return client.connect_ex(str(path)) == 0
+
+
 class LocalProxy:
     """Each service has one task, at 127.0.0.1, unless `serving` has others for its id."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, program: Path) -> None:
+        self._program = program
         self.ports = free_port(), free_port()
         self.log = directory / "log"
         self.loads = 0  # how often HAProxy has read its files
@@ -150,10 +159,10 @@ class LocalProxy:
         admin = self._control.directory / "sockets" / "admin"
         admin.unlink(missing_ok=True)
         config = self._control.directory / "files" / haproxy_config.CONFIG
-        command = [str(PROGRAM), "-db", "-n", "100", "-f", str(config)]
+        command = [str(self._program), "-db", "-n", "100", "-f", str(config)]
         with self.log.open("ab") as log:
             self._process = process = subprocess.Popen(command, stdout=log)
-        wait_until(lambda: admin.exists() or process.poll() is not None, "HAProxy starts", 30)
+        wait_until(lambda: _listens(admin) or process.poll() is not None, "HAProxy starts", 30)
         assert asyncio.run(self._control.info())["description"] == "token"
         self._control.write_files({})
         self.loads += 1

@@ -102,9 +102,9 @@ def port() -> Iterator[int]:
 
 
 @pytest.fixture
-def site(port: int) -> Iterator[Site]:
+def site(haproxy: Path, port: int) -> Iterator[Site]:
     with tempfile.TemporaryDirectory() as directory:  # a socket's path must be short
-        proxy = LocalProxy(Path(directory))
+        proxy = LocalProxy(Path(directory), haproxy)
         try:
             proxy.put()
             yield Site(proxy, port)

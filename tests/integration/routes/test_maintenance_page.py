@@ -39,8 +39,8 @@ def port() -> Iterator[int]:
 
 
 @pytest.fixture
-def proxy(tmp_path_factory, port) -> Iterator[LocalProxy]:
-    started = LocalProxy(tmp_path_factory.mktemp("p"))
+def proxy(tmp_path_factory, haproxy, port) -> Iterator[LocalProxy]:
+    started = LocalProxy(tmp_path_factory.mktemp("p"), haproxy)
     started.put(routed("web", {"": f"a.test:{port},b.test:{port},*.c.test:{port}"}))
     yield started
     started.stop()

@@ -61,9 +61,9 @@ frontend tasks
 
 
 @pytest.fixture
-def proxy() -> Iterator[LocalProxy]:
+def proxy(haproxy: Path) -> Iterator[LocalProxy]:
     with tempfile.TemporaryDirectory() as directory:  # a socket's path must be short
-        made = LocalProxy(Path(directory))
+        made = LocalProxy(Path(directory), haproxy)
         try:
             made.put(build.cluster())
             yield made
