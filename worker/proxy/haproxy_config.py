@@ -13,7 +13,13 @@ from common.model.routes import (
     NO_ROUTE,
     PORTS,
 )
-from worker.proxy import file_requests, maintenance_maps, maintenance_rules, option_rules
+from worker.proxy import (
+    compression,
+    file_requests,
+    maintenance_maps,
+    maintenance_rules,
+    option_rules,
+)
 from worker.proxy.haproxy_state import (
     CRT_LIST,
     DIRECTORY,
@@ -23,6 +29,7 @@ from worker.proxy.haproxy_state import (
     DesiredRoutes,
     HAProxyState,
     certificate_file_name,
+    has_compression,
     initial_state,
     map_file_path,
     server_arguments,
@@ -37,8 +44,6 @@ STREAM_NICE = 1  # marks event streams; `show sess` prints a session's priority,
 HEADERS_MAX = 1000
 # A buffer holds 64 KiB of headers, 8 more bytes for each, and the 1,024 bytes of `tune.maxrewrite`.
 BUFFER_BYTES = 74 * 1024
-# An upload by HTTP/2 sends so much in a round trip. It waits in the kernel, not in HAProxy.
-_UPLOAD_WINDOW_BYTES = 4 << 20
 _FORWARDERS_MAX = 3  # trusted ones in a row, such as a CDN and a load balancer
 _DESCRIPTORS_MAX = 131072
 # A connection takes two descriptors. If all stall with a full buffer, they take half of the memory.
@@ -48,15 +53,19 @@ _SESSIONS_MAX = 20_000
 _MEMORY_PER_SESSION = 1 << 19
 
 # The cache of patterns costs more than it saves, because all maps are trees.
+# HAProxy stops reading a connection of HTTP/2 while one of its streams has a full buffer. So:
+# - A connection to a task carries one request at a time. Before 2.8, only `max-reuse` can say that.
+#   The socket refuses that word, but in Debian's 2.6.12 the servers that it adds have the value 0.
+# - The window for uploads keeps its default, because other requests wait behind all of it. From 3.1
+#   on, HAProxy widens it by itself as far as it has buffers.
+# Without `http-no-delay`, the kernel keeps each piece of a stream for 0.2 s, to fill a packet.
 _FIXED = f"""\
   stats socket {DIRECTORY}/sockets/admin mode 600 level admin
   tune.bufsize {BUFFER_BYTES}
   tune.http.maxhdr {HEADERS_MAX}
   tune.pattern.cache-size 0
 .if version_atleast(2.8)
-  tune.h2.fe.initial-window-size {_UPLOAD_WINDOW_BYTES}
-.else
-  tune.h2.initial-window-size {_UPLOAD_WINDOW_BYTES}
+  tune.h2.be.max-concurrent-streams 1
 .endif
   ssl-load-extra-files none
   log stdout format raw local0 notice
@@ -75,7 +84,11 @@ defaults plain
   timeout client-fin 30s
   retries 3
   option redispatch 1
+  option http-no-delay
   balance roundrobin
+.if !version_atleast(2.8)
+  default-server max-reuse 0
+.endif
 {maintenance_rules.error_rules(maintenance_rules.DEFAULT_FILE)}
 
 backend unknown from plain
@@ -204,7 +217,7 @@ def _find_client() -> Iterator[str]:
         condition += f" {{ {peer},map_ip({map_file_path('trusted')}) -m found }}"
 
 
-def _frontend(scheme: str, *, trusts: bool, logs: bool) -> Iterator[str]:
+def _frontend(scheme: str, *, trusts: bool, logs: bool, compresses: bool) -> Iterator[str]:
     """Yield the lines for http or https. `trusts` says whether any address may forward requests.
 
     `logs` says whether any route has a log. HAProxy then formats a line for each request.
@@ -216,12 +229,16 @@ def _frontend(scheme: str, *, trusts: bool, logs: bool) -> Iterator[str]:
     handover = f"{DIRECTORY}/sockets/{scheme}"
     yield from (f"backend current-{scheme} from plain", "  timeout server 24h")
     yield f"  server current {handover} send-proxy-v2"
+    if compresses:
+        yield compression.first_pass_backend(scheme)
     yield f"frontend {scheme} from plain"
     yield f'  bind "${scheme.upper()}" v6only{tls}'
     yield f"  bind {handover} mode 600 accept-proxy"
     if trusts:
         yield f"  tcp-request session set-var(sess.trusted) src,map_ip({map_file_path('trusted')})"
     yield _FRONTEND
+    if compresses:
+        yield compression.frontend_rules(scheme)
     if trusts:
         yield f"  log-format '{_LOG_FORMAT.replace('sess.client', 'txn.client')}'"
         yield _TRUST
@@ -264,8 +281,9 @@ def render_files(
     descriptors = min(memory // _MEMORY_PER_DESCRIPTOR or _DESCRIPTORS_MAX, _DESCRIPTORS_MAX)
     sessions = min(memory // _MEMORY_PER_SESSION or _SESSIONS_MAX, _SESSIONS_MAX)
     lines += (f"  fd-hard-limit {descriptors}", f"  tune.ssl.cachesize {sessions}", _FIXED)
+    trusts, logs = bool(state.maps["trusted"]), bool(state.maps["log"])
     for scheme in ("http", "https"):
-        lines += _frontend(scheme, trusts=bool(state.maps["trusted"]), logs=bool(state.maps["log"]))
+        lines += _frontend(scheme, trusts=trusts, logs=logs, compresses=has_compression(state))
     lines += (option_rules.TABLES, _SPECIAL, file_requests.second_pass(_ROUTING))
     pages = state.maps[maintenance_maps.PAGES]
     lines += maintenance_rules.backend(pages.values())
@@ -274,6 +292,7 @@ def render_files(
         for backend in (f"{kind}{number}" for number in range(size)):
             lines.append(f"backend {backend} from {defaults}")
             lines += option_rules.backend_lines(kind)
+            lines += compression.backend_lines(kind)
             if backend in pages:
                 lines.append(maintenance_rules.error_rules(pages[backend]))
             servers = state.servers.get(backend, ())
@@ -298,6 +317,7 @@ def render_files(
 def config_template_digest() -> str:
     """Return a value that differs between releases that write different configurations."""
     digest = hashlib.sha256((SERVER_OPTIONS + option_rules.LOG_RULES).encode())
+    digest.update((compression.first_pass_backend("") + compression.frontend_rules("")).encode())
     for wanted in (DesiredRoutes(), DesiredRoutes(trusted=("::1",))):
         digest.update(render_files(initial_state(wanted), wanted, "", ipv6=True)[CONFIG])
     return digest.hexdigest()

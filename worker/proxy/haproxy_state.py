@@ -128,8 +128,8 @@ def next_state(
 ) -> HAProxyState | None:
     """Return the state for the process that has `old`, or None if it needs a new configuration.
 
-    It does if it has too few backends, if one gets another page, or if the first trusted address
-    or route with a log comes, or the last goes.
+    It does if it has too few backends, if one gets another page, if the first trusted address or
+    route with a log comes or the last goes, or if the first route with compression comes.
     `loaded` are the routes from which `old` was made, if known. Unchanged ones then cost no work.
     """
     if bool(wanted.trusted) != bool(old.maps["trusted"]):
@@ -141,8 +141,15 @@ def next_state(
         return None
     if bool(state.maps["log"]) != bool(old.maps["log"]):
         return None
+    if has_compression(state) != has_compression(old):
+        return None
     fits = all(state.used[kind] <= old.size[kind] for kind in state.used)
     return state if fits else None
+
+
+def has_compression(state: HAProxyState) -> bool:
+    """Return whether any route of this process compresses, or did so earlier."""
+    return any(state.used[kind] for kind in COMPRESSING)
 
 
 def exclude_unreachable(state: HAProxyState, unreachable: Set[str]) -> HAProxyState:

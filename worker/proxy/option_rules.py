@@ -10,16 +10,9 @@ from collections.abc import Iterator
 from common.model.routes import CHECK_HEADER, MARK, NOT_ALLOWED, TOO_MANY
 from common.protocol.route_settings import PERIODS_S
 from worker.proxy import address_ranges
-from worker.proxy.haproxy_state import COMPRESSING, STICKY, map_file_path
+from worker.proxy.haproxy_state import STICKY, map_file_path
 
 COOKIE = "shoal-task"
-# Not all of text/: a compressed event stream would reach its client late.
-_TEXT_TYPES = (
-    "text/html text/plain text/css text/javascript text/xml text/csv text/markdown image/svg+xml "
-    "application/javascript application/x-javascript application/json application/ld+json "
-    "application/manifest+json application/vnd.api+json application/xml application/xhtml+xml "
-    "application/rss+xml application/atom+xml"
-)
 _CLIENTS_MAX = 50_000  # in each table of rates; a full one takes 10 MB, and forgets its oldest
 
 
@@ -88,9 +81,6 @@ LOG_RULES = f"""\
 
 def backend_lines(kind: str) -> Iterator[str]:
     """Yield the settings that HAProxy cannot take from a map, for a backend of this kind."""
-    if kind in COMPRESSING:
-        yield "  compression algo gzip"
-        yield f"  compression type {_TEXT_TYPES}"
     if kind in STICKY:
         # The value is a hash of the task's address, so each node calculates the same.
         yield f"  cookie {COOKIE} insert indirect nocache httponly dynamic"
