@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from manager.backups.restore.coordinator import RestoreCoordinator
     from manager.backups.runner import BackupRunner
     from manager.control.loop import Loop
-    from manager.deployments.route_checks import RouteChecks
     from manager.dispatcher.dispatcher import Dispatcher
+    from manager.verdicts.route_checks import RouteChecks
     from manager.volume_operations.reverts import VolumeReverts
     from manager.volume_operations.volume_moves import VolumeMoves
 

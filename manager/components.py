@@ -33,7 +33,6 @@ from manager.csi.csi_controller import CSIController
 from manager.csi.provisioner import Provisioner
 from manager.deployments.deployer import Deployer
 from manager.deployments.late_failures import ReleaseWatcher
-from manager.deployments.route_checks import RouteChecks
 from manager.dispatcher.assignments.secret_plugin_client import plugin_secret_fetcher
 from manager.dispatcher.dispatcher import Dispatcher
 from manager.dispatcher.liveness.tcp_probe import accepts_connections
@@ -50,6 +49,7 @@ from manager.raft.node import RaftNode
 from manager.routes.monitor import RouteMonitor
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store
+from manager.verdicts.route_checks import RouteChecks
 from manager.volume_operations.abandoned_copies import AbandonedCopies
 from manager.volume_operations.reverts import VolumeReverts
 from manager.volume_operations.sizes import VolumeSizeRecorder

@@ -1,8 +1,7 @@
 """Lists the checks, and runs them."""
 
-import asyncio
 import dataclasses
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from common.cpu_offload import run_cpu_bound
 from common.model.extension_labels import ROUTE, STACK
@@ -45,6 +44,7 @@ from manager.diagnosis.shortage_problems import (
 from manager.diagnosis.volume_change_problems import volume_change_problems
 from manager.routes import proxy_service
 from manager.routes.monitor import RouteMonitor
+from manager.routes.readings import read_routes
 from manager.routes.status import PROBE_S
 from manager.store.view import View
 
@@ -69,14 +69,40 @@ CHECKS: Sequence[Check] = (
     volume_change_problems,
     backup_problems,
     alert_delivery_problems,
+    probed_problems,
+    traffic_problems,
+    slowness_problems,
+    release_error_problems,
 )
+# These name no cause, so they count only for a service without an earlier error or failed probe.
+_SYMPTOM_CHECKS = (traffic_problems, slowness_problems)
 
 
-def run_checks(snapshot: ClusterSnapshot, *, skip: Sequence[Check] = ()) -> list[Problem]:
-    """Return errors before warnings, and both in the order of `CHECKS`."""
-    found = (problem for check in CHECKS if check not in skip for problem in check(snapshot))
-    listed = (with_task_errors(snapshot.view, problem) for problem in found)
-    return sorted(listed, key=lambda problem: problem.severity)
+def run_checks(
+    snapshot: ClusterSnapshot, cached: Mapping[Check, Iterable[Problem]] | None = None
+) -> list[Problem]:
+    """Return shortages, other errors, and then warnings, each in the order of `CHECKS`.
+
+    `cached` has the results of checks that the caller keeps up to date, with their task errors.
+    """
+    view = snapshot.view
+    found: list[Problem] = []
+    explained: set[str] = set()
+    for check in CHECKS:
+        if cached and check in cached:
+            problems = list(cached[check])
+        else:
+            problems = [with_task_errors(view, problem) for problem in check(snapshot)]
+        if check in _SYMPTOM_CHECKS:
+            problems = [problem for problem in problems if problem.id not in explained]
+        explained.update(
+            problem.id
+            for problem in problems
+            if problem.severity == "error" or check is probed_problems
+        )
+        found += problems
+    found.sort(key=lambda problem: problem.severity)
+    return put_shortages_first(view, found, snapshot.now)
 
 
 async def diagnose(
@@ -87,7 +113,7 @@ async def diagnose(
     *,
     is_hurried: bool = True,
 ) -> list[Problem]:
-    """Run the checks, and probe the routes. With `subject`, return what affects it.
+    """Probe the routes, and run the checks. With `subject`, return what affects it.
 
     `whole` also has what the caller may not see, such as the proxy. `is_hurried`: a user waits.
     """
@@ -96,45 +122,38 @@ async def diagnose(
         routed = exposed_services(view)
     else:
         routed = list(subject.services)
+    await probe_now(monitor, whole, routed, QUICK_S if is_hurried else PROBE_S)
+    readings = read_routes(monitor, whole, routed, is_hurried=is_hurried)
+    probed = dataclasses.replace(snapshot, routes=readings)
     steps = view.count(Task) * view.count(Node)
-    found, _ = await asyncio.gather(
-        run_cpu_bound(steps, lambda: _run_checks_for(snapshot, subject)),
-        probe_now(monitor, whole, routed, QUICK_S if is_hurried else PROBE_S),
-    )
-    probed = probed_problems(monitor, whole, routed, is_hurried=is_hurried)
-    errors = [one for one in found if one.severity == "error"]
-    probed += traffic_problems(view, routed, monitor.traffic, probed + errors, snapshot.now)
-    probed += slowness_problems(monitor, routed, probed + errors, snapshot.now)
-    if subject is not None and subject.node_id:
-        probed = [problem for problem in probed if not subject.ids.isdisjoint(_ids(problem))]
-    found += probed
-    stacks = {service.spec.labels.get(STACK) for service in subject.services} if subject else None
-    releases = release_error_problems(view, monitor.traffic, snapshot.now)
-    found += [release for release in releases if stacks is None or release.name in stacks]
-    # Deployments fail because of their services.
-    is_stack = subject is not None and bool(subject.stack)
-    found.sort(key=lambda problem: (problem.severity, is_stack and problem.kind == "stack"))
-    return put_shortages_first(view, found, snapshot.now)
+    return await run_cpu_bound(steps, lambda: _run_checks_for(probed, whole, subject))
 
 
-def _run_checks_for(snapshot: ClusterSnapshot, subject: Subject | None) -> list[Problem]:
+def _run_checks_for(
+    snapshot: ClusterSnapshot, whole: View, subject: Subject | None
+) -> list[Problem]:
     if subject is None:
         return run_checks(snapshot)
     view = snapshot.view
     # A probe tries one proxy, but visitors come through all of them.
     has_routes = any(ROUTE in service.spec.labels for service in subject.services)
-    proxy = proxy_service.find(view) if has_routes else None
+    proxy = proxy_service.find(whole) if has_routes else None
     if not subject.node_id:
-        snapshot = dataclasses.replace(snapshot, focus=[*filter(None, (*subject.services, proxy))])
+        visible_proxy = view.get(Service, proxy.id) if proxy else None
+        focus = [*filter(None, (*subject.services, visible_proxy))]
+        snapshot = dataclasses.replace(snapshot, focus=focus)
     backups = {name for service in subject.services for name in backups_needed_by(view, service)}
     ids = subject.ids
-    return [
+    found = [
         problem
         for problem in run_checks(snapshot)
         if not ids.isdisjoint(_ids(problem))
         or any(_affects(snapshot, problem, service, backups) for service in subject.services)
         or (proxy is not None and problem.id == proxy.id and problem.severity == "error")
     ]
+    if subject.stack:  # deployments fail because of their services
+        found.sort(key=lambda problem: (problem.severity, problem.kind == "stack"))
+    return found
 
 
 def _ids(problem: Problem) -> tuple[str, ...]:

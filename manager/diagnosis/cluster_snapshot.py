@@ -12,6 +12,7 @@ from common.protocol.port_checks import PortFault
 from manager.api.manager_status import ManagerInfo
 from manager.history.shortages import NodePressure
 from manager.history.timeline import TimelineEntry
+from manager.routes.readings import RouteReadings
 from manager.store.view import View
 
 
@@ -26,6 +27,7 @@ class ClusterSnapshot:
     port_faults: Sequence[PortFault] = ()  # also of tasks that `view` hides
     resources: Mapping[str, ResourceReport] = dataclasses.field(default_factory=dict)  # by node id
     pressure: Mapping[str, NodePressure] = dataclasses.field(default_factory=dict)  # by node id
+    routes: RouteReadings | None = None
     focus: Sequence[Service] = ()  # if there are any, a check may skip the other services
 
     @functools.cached_property

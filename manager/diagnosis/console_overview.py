@@ -23,12 +23,16 @@ from common.model.volume import VolumeHome, VolumeRecord
 from common.protocol.problem import Problem
 from common.readiness_verdict import VerdictState
 from manager.api.services import ServiceStatus, count_service_tasks
-from manager.diagnosis.checks import run_checks
+from manager.diagnosis.checks import Check, run_checks
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.node_problems import check_node, node_problems
 from manager.diagnosis.placement_analyzer import PlacementAnalyzer
-from manager.diagnosis.service_problems import check_service, service_problems, sort_problems
-from manager.diagnosis.shortage_problems import put_shortages_first
+from manager.diagnosis.service_problems import (
+    check_service,
+    service_problems,
+    sort_problems,
+    with_task_errors,
+)
 from manager.diagnosis.task_advice import is_waiting_to_run
 from manager.history.timeline import TimelineEntry
 from manager.orchestrator.update import is_in_progress
@@ -109,8 +113,9 @@ class ConsoleOverview:
             Service: {service.id for service in view.all(Service)},
             Node: {node.id for node in view.all(Node)},
         }
-        # Id of the service or node -> its problems
-        self._problems: dict[str, tuple[Problem, ...]] = {}
+        # By the id of the service or node
+        self._service_problems: dict[str, tuple[Problem, ...]] = {}
+        self._node_problems: dict[str, tuple[Problem, ...]] = {}
         # The problems that the console shows now; None before the first update
         self._shown: tuple[Problem, ...] | None = None
         self._volumes: set[str] = set()  # names of volumes whose services are concerned, too
@@ -140,16 +145,11 @@ class ConsoleOverview:
                     self._changed[Node].add(node_id)
 
     async def collect_changes(
-        self,
-        snapshot: ClusterSnapshot,
-        probed: Iterable[Problem] = (),
-        *,
-        trying_routes: bool = False,
+        self, snapshot: ClusterSnapshot, *, trying_routes: bool = False
     ) -> OverviewChanges:
         """Return the rows that may have changed since the last call. The first call returns all.
 
-        The event loop does other work after every SERVICES_PER_BATCH services. `probed` are shown,
-        too.
+        The event loop does other work after every SERVICES_PER_BATCH services.
         """
         view, nodes = snapshot.view, snapshot.nodes
         names, self._volumes = self._volumes, set()
@@ -168,7 +168,7 @@ class ConsoleOverview:
         services: list[ServiceRow] = []
         failing = {
             problem.id
-            for own in self._problems.values()
+            for own in self._service_problems.values()
             for problem in own
             if problem.kind == "service" and (problem.tried or changed[Node] or changed[Service])
         }
@@ -190,10 +190,13 @@ class ConsoleOverview:
         present = {row.id for row in services} | {row.id for row in machines}
         removed = sorted((changed[Service] | changed[Node]) - present - {""})
         # These two checks are costly, so they have run above, only for what has changed.
-        problems = [*run_checks(snapshot, skip=(node_problems, service_problems)), *probed]
-        problems += [problem for own in self._problems.values() for problem in own]
-        problems = sort_problems(sorted(problems, key=attrgetter("name")))
-        shown = tuple(put_shortages_first(view, problems, snapshot.now))
+        of_all_nodes = [p for node in nodes for p in self._node_problems.get(node.id, ())]
+        of_all_services = [p for own in self._service_problems.values() for p in own]
+        cached: dict[Check, list[Problem]] = {
+            node_problems: of_all_nodes,
+            service_problems: sort_problems(of_all_services),
+        }
+        shown = tuple(run_checks(snapshot, cached))
         is_same, self._shown = shown == self._shown, shown
         is_new, self._is_new = self._is_new, False
         was_trying, self._trying_routes = self._trying_routes, trying_routes
@@ -218,13 +221,14 @@ class ConsoleOverview:
         service = view.get(Service, id)
         self._waiting.discard(id)
         if service is None or service.pending_delete:
-            self._problems.pop(id, None)
+            self._service_problems.pop(id, None)
             return []
         if is_in_progress(service) or any(map(is_waiting_to_run, tasks)):
             self._waiting.add(id)
         tasks.sort(key=attrgetter("created_at", "id"))  # as `find` does
         status = count_service_tasks(service, tasks, self._down)
-        self._problems[id] = tuple(check_service(survey, service, tasks, status, history))
+        problems = check_service(survey, service, tasks, status, history)
+        self._service_problems[id] = tuple(with_task_errors(view, problem) for problem in problems)
         return [
             _service_row(service, status, progress.evaluate_service(view, service, None).verdict)
         ]
@@ -233,9 +237,9 @@ class ConsoleOverview:
         """Find the problems of a node, and return its row, or [] if the node was removed."""
         node = view.get(Node, id)
         if node is None:
-            self._problems.pop(id, None)
+            self._node_problems.pop(id, None)
             return []
-        self._problems[id] = tuple(check_node(view, node))
+        self._node_problems[id] = tuple(check_node(view, node))
         return [_node_row(node, tasks, id == leader_id)]
 
 

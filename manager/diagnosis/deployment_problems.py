@@ -91,10 +91,12 @@ def _problems(
     )
 
 
-def release_error_problems(
-    view: View, traffic: TrafficHistory, now: dt.datetime
-) -> Iterator[Problem]:
+def release_error_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     """Find the releases after which a route has begun to give clearly more errors than before."""
+    if snapshot.routes is None:
+        return
+    view, now = snapshot.view, snapshot.now
+    traffic = snapshot.routes.traffic
     recent = (
         past for past in view.all(Deployment) if past.finished_at and now - past.finished_at < KEPT
     )

@@ -3,8 +3,7 @@
 Tasks that do not run are reported with their service, and so are those of the proxy.
 """
 
-import datetime as dt
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
@@ -23,61 +22,61 @@ from manager.diagnosis.route_probes import PAUSE_S, QUICK_S, concerns_proxy
 from manager.queries.nodes import hostname_or_id
 from manager.routes import maintenance, proxy_service, validation
 from manager.routes.listing import service_routes
-from manager.routes.monitor import FAILURES_MIN, RouteMonitor
-from manager.routes.probes import R, SharedProbes, loop_time
+from manager.routes.monitor import FAILURES_MIN
+from manager.routes.probes import ProbeReadings, R
+from manager.routes.readings import RouteReadings
 from manager.routes.status import RouteStatus, proxy_nodes
-from manager.routes.traffic_history import SLOWER, SLOWER_S, TrafficHistory
+from manager.routes.traffic_history import SLOWER, SLOWER_S
 from manager.store.view import View
 
 SILENT_S = 0.8 * QUICK_S  # so that `shoal why` sees it before it answers
 _RESULT_S = 3 * PAUSE_S  # older results say nothing
 
 
-def probed_problems(
-    monitor: RouteMonitor, whole: View, services: Sequence[Service], *, is_hurried: bool = False
-) -> list[Problem]:
-    """Return what the monitor's results show. Those of the proxy affect each of `services`.
-
-    With `is_hurried`, the caller cannot wait for the end of a request, so its silence counts.
-    """
+def probed_problems(snapshot: ClusterSnapshot) -> list[Problem]:
+    """Return what the results of the probes show. Those of the proxy affect each route."""
+    readings = snapshot.routes
+    if readings is None:
+        return []
+    whole = readings.whole
     hanging = [
         node
-        for node in (proxy_nodes(whole) if concerns_proxy(services) else ())
-        if _last_value(monitor.proxies, node.id, failures_min=1)
-        or (is_hurried and monitor.proxies.silent_s(node.id) >= SILENT_S)
+        for node in (proxy_nodes(whole) if concerns_proxy(readings.services) else ())
+        if _last_value(readings.proxies, node.id, failures_min=1)
+        or readings.proxies.silent_s.get(node.id, 0) >= SILENT_S
     ]
     answers = [
-        route.with_answer(_last_value(monitor.pages, route.name) if route.tasks else None)
-        for route in monitor.watched_pages(whole, services)
+        route.with_answer(_last_value(readings.pages, route.name) if route.tasks else None)
+        for route in readings.watched
     ]
     problems = [*route_problems(whole, answers), *_proxy_problems(whole, hanging)]
-    if is_hurried and not hanging:
-        problems += _silence_problems(monitor, whole, answers)
-    problems += _visit_problems(monitor, services)
+    if not hanging:
+        problems += _silence_problems(readings.pages, whole, answers)
+    problems += _visit_problems(readings)
     return [replace(problem, reason_code=Reason.NO_ANSWER.value) for problem in problems]
 
 
-def _last_value(probes: SharedProbes[R], name: str, failures_min: int = FAILURES_MIN) -> R | None:
+def _last_value(probes: ProbeReadings[R], name: str, failures_min: int = FAILURES_MIN) -> R | None:
     """Return the last result, unless it is old, or a failure that may be a hiccup."""
     result = probes.results.get(name)
-    if result is None or loop_time() - result.ended_at > _RESULT_S:
+    if result is None or probes.at - result.ended_at > _RESULT_S:
         return None
-    is_new = loop_time() - result.failing_since < SILENT_S
+    is_new = probes.at - result.failing_since < SILENT_S
     return None if is_new and 0 < result.failures < failures_min else result.value
 
 
 def _silence_problems(
-    monitor: RouteMonitor, whole: View, answers: Iterable[RouteStatus]
+    pages: ProbeReadings[RouteStatus], whole: View, answers: Iterable[RouteStatus]
 ) -> Iterator[Problem]:
     """Yield the services whose pages take far longer than before. Slow ones get a warning."""
     silent: dict[str, list[RouteStatus]] = {}
     for route in answers:
         is_reported = route.answer and not route.is_working
-        if route.tasks and not is_reported and monitor.pages.silent_s(route.name) >= SILENT_S:
+        if route.tasks and not is_reported and pages.silent_s.get(route.name, 0) >= SILENT_S:
             silent.setdefault(route.service_id, []).append(route)
     for id, (route, *others) in silent.items():
-        waited_s = monitor.pages.silent_s(route.name)
-        last = monitor.pages.results.get(route.name)
+        waited_s = pages.silent_s[route.name]
+        last = pages.results.get(route.name)
         is_slow = last is not None and waited_s < SLOWER * (last.ended_at - last.sent_at)
         page = routes.health_check_path(route.path, route.check)
         if service := whole.get(Service, id):
@@ -92,32 +91,29 @@ def _silence_problems(
             )
 
 
-def _visit_problems(monitor: RouteMonitor, services: Iterable[Service]) -> Iterator[Problem]:
-    for service in services:
+def _visit_problems(readings: RouteReadings) -> Iterator[Problem]:
+    visits = readings.visits
+    for service in readings.services:
         for host in sorted({route.host for route in service_routes(service)}):
-            result = monitor.visits.results.get(host)
-            if result and result.value and loop_time() - result.ended_at < _RESULT_S:
+            result = visits.results.get(host)
+            if result and result.value and visits.at - result.ended_at < _RESULT_S:
                 text = f"visitors cannot open https://{host}"
                 yield Problem.for_service(service, text, result.value.remedy, [result.value.reason])
 
 
-def traffic_problems(
-    view: View,
-    services: Iterable[Service],
-    traffic: TrafficHistory,
-    known: Iterable[Problem],
-    now: dt.datetime,
-) -> Iterator[Problem]:
-    """Yield the services whose visitors keep getting errors that `known` does not explain."""
-    explained = {one.id for one in known}
-    for service in (one for one in services if one.id not in explained):
-        tasks = view.find(Task, service_id=service.id)
+def traffic_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
+    """Yield the services whose visitors keep getting errors."""
+    if snapshot.routes is None:
+        return
+    traffic = snapshot.routes.traffic
+    for service in snapshot.routes.services:
+        tasks = snapshot.view.find(Task, service_id=service.id)
         starts = [one.updated_at for one in tasks if one.status.state is TaskState.RUNNING]
         failing = {
             route.name: found
             for route in service_routes(service)
             if starts and route.check != routes.CHECK_OFF
-            if (found := traffic.persistent_errors(route.name, min(starts), now))
+            if (found := traffic.persistent_errors(route.name, min(starts), snapshot.now))
         }
         if failing:
             yield Problem.for_service(
@@ -136,25 +132,23 @@ def traffic_problems(
             )
 
 
-def slowness_problems(
-    monitor: RouteMonitor, services: Iterable[Service], known: Iterable[Problem], now: dt.datetime
-) -> Iterator[Problem]:
-    """Yield the services that have become much slower, unless `known` has a problem of theirs.
+def slowness_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
+    """Yield the services that have become much slower.
 
     HAProxy cannot tell a long poll or an upload from a slow page. So the first page has to be slow,
     too. A page such as /health says nothing about the others, so then the requests alone decide.
     """
-    explained = {problem.id for problem in known}
-    for service in services:
-        if service.id in explained:
-            continue
+    readings, now = snapshot.routes, snapshot.now
+    if readings is None:
+        return
+    for service in readings.services:
         reasons = {}
         since = now
         for route in service_routes(service):
-            check_s = _check_duration_s(monitor, route.name)
+            check_s = _check_duration_s(readings.pages, route.name)
             if not route.check and check_s < SLOWER_S:
                 continue
-            slowdown = monitor.traffic.slowdown(route.name, now)
+            slowdown = readings.traffic.slowdown(route.name, now)
             if slowdown is None:
                 continue
             if check_s >= max(SLOWER_S, SLOWER * slowdown.usual_s):
@@ -184,10 +178,10 @@ def slowness_problems(
             )
 
 
-def _check_duration_s(monitor: RouteMonitor, route_name: str) -> float:
+def _check_duration_s(pages: ProbeReadings[RouteStatus], route_name: str) -> float:
     """Return how long the route's status check has just taken to pass, or 0."""
-    check = monitor.pages.results.get(route_name)
-    if check is None or check.failures or loop_time() - check.ended_at > _RESULT_S:
+    check = pages.results.get(route_name)
+    if check is None or check.failures or pages.at - check.ended_at > _RESULT_S:
         return 0
     return check.ended_at - check.sent_at
 

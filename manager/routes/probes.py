@@ -28,6 +28,15 @@ class Result(Generic[R]):
     failing_since: float
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class ProbeReadings(Generic[R]):
+    """The probes of one kind as they were `at` a time of the event loop."""
+
+    at: float
+    results: Mapping[str, Result[R]]
+    silent_s: Mapping[str, float]  # for how long a newer probe has been unanswered
+
+
 @dataclasses.dataclass(eq=False, slots=True)
 class _Flight(Generic[R]):
     task: "asyncio.Task[R | None]" = dataclasses.field(init=False)
@@ -60,6 +69,10 @@ class SharedProbes(Generic[R]):
                 flight.task = self._spawn(self._run(name, flight, probes[name], places))
                 self._flights[name] = [*flights, flight]
         return {name: self._flights[name][-1].task for name in probes}
+
+    def read(self, *, with_silence: bool = False) -> ProbeReadings[R]:
+        silent_s = {name: self.silent_s(name) for name in self._flights} if with_silence else {}
+        return ProbeReadings(loop_time(), dict(self.results), silent_s)
 
     def silent_s(self, name: str) -> float:
         """Return for how long a probe that is newer than the result has been unanswered, or 0."""

@@ -1,8 +1,9 @@
 """Keeps the last hour of the proxies' counts of requests, in the leader's memory. Does no I/O."""
 
+import copy
 import datetime as dt
 import statistics
-from collections import Counter, defaultdict, deque
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
@@ -45,10 +46,16 @@ class Slowdown(NamedTuple):
 
 class TrafficHistory:
     def __init__(self) -> None:
-        self.samples: dict[str, deque[TrafficSample]] = {}  # by route; without idle steps
+        self.samples: dict[str, tuple[TrafficSample, ...]] = {}  # by route; without idle steps
         self._counters: dict[str, dict[str, RouteTraffic]] = {}  # by node and route
         self._read_at: dt.datetime | None = None
         self._verified: dict[str, dt.datetime] = {}
+
+    def copy(self) -> "TrafficHistory":
+        """Return a history that later steps do not change. `record` replaces what it changes."""
+        copied = copy.copy(self)
+        copied._verified = dict(self._verified)
+        return copied
 
     def record(
         self, counters: Mapping[str, Sequence[RouteTraffic]], routes: Set[str], now: dt.datetime
@@ -64,14 +71,16 @@ class TrafficHistory:
                     requests[new.route] += new.requests - old.requests
                     errors[new.route] += new.errors - old.errors
                     waited_s[new.route] += waited_between(old, new)
-        self.samples = {name: self.samples.get(name, deque()) for name in routes}
+        self.samples = {name: self.samples.get(name, ()) for name in routes}
         self._verified = {name: at for name, at in self._verified.items() if name in routes}
-        for name, samples in self.samples.items():
+        for name in routes:
+            samples = self.samples[name]
             if requests[name]:
                 start = self._read_at or now
-                samples.append(TrafficSample(start, requests[name], errors[name], waited_s[name]))
+                samples += (TrafficSample(start, requests[name], errors[name], waited_s[name]),)
             while samples and abs(now - samples[0].at) > KEPT:
-                samples.popleft()
+                samples = samples[1:]
+            self.samples[name] = samples
         self._counters = {id: {one.route: one for one in found} for id, found in counters.items()}
         self._read_at = now
 

@@ -20,7 +20,7 @@ ProgressByService = Mapping[str, ServiceProgress]  # by the name of the service
 
 
 class RouteChecker(Protocol):
-    """See `manager/deployments/route_checks.py`."""
+    """See `manager/verdicts/route_checks.py`."""
 
     def verdict(self, key: str, service_ids: Collection[str]) -> Verdict: ...
     def forget(self, key: str) -> None: ...

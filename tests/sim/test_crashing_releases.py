@@ -22,11 +22,13 @@ from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.deployment_problems import deployment_problems, release_error_problems
 from manager.dispatcher import status_updates
 from manager.routes.listing import all_routes
-from manager.routes.traffic_history import STEP, TrafficHistory
+from manager.routes.readings import read_routes
+from manager.routes.traffic_history import STEP
 from manager.verdicts.progress import evaluate_deploy_step
 from tests.sim.deployment_cluster import cluster
 from tests.support import build
 from tests.support.fakes.fake_agents import image_of
+from tests.support.fakes.idle_monitor import idle_monitor
 from tests.support.fakes.memory_proposer import LoopClock
 
 __all__ = ["cluster"]
@@ -329,7 +331,7 @@ async def test_a_jump_in_errors_names_the_release(site, before, after, delay_s, 
     labels = {"shoal.route": "shop.test:80"}
     await site.deploy(1, labels=labels)
     [route] = all_routes(site.cluster.store.view())
-    traffic = TrafficHistory()
+    monitor = idle_monitor()
     counts = Counter()
 
     async def serve(seconds, percent):
@@ -337,8 +339,10 @@ async def test_a_jump_in_errors_names_the_release(site, before, after, delay_s, 
             await asyncio.sleep(STEP.seconds)
             counts.update(requests=100, errors=percent)
             counters = [RouteTraffic(route=route.name, latency_s=0, **counts)]
-            traffic.record({"n1": counters}, {route.name}, LoopClock().now())
-        return list(release_error_problems(site.cluster.store.view(), traffic, LoopClock().now()))
+            monitor.traffic.record({"n1": counters}, {route.name}, LoopClock().now())
+        view = site.cluster.store.view()
+        snapshot = ClusterSnapshot(view, LoopClock().now(), routes=read_routes(monitor, view, []))
+        return list(release_error_problems(snapshot))
 
     await serve(300, before)
     await site.deploy(2, labels=labels)

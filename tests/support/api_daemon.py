@@ -25,7 +25,6 @@ from lab import images as lab_images
 from manager.api.api import Api
 from manager.backups.plans import BackupPlans
 from manager.backups.runner import BackupRunner
-from manager.deployments.route_checks import RouteChecks
 from manager.dispatcher.requests.exec_relay import ExecRelay
 from manager.dispatcher.requests.one_off_runs import OneOffRuns
 from manager.dispatcher.requests.pending import PendingRequests
@@ -33,6 +32,7 @@ from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.history.timeline import Timeline
 from manager.raft.status import RaftStatus
 from manager.routes.monitor import RouteMonitor
+from manager.verdicts.route_checks import RouteChecks
 from manager.volume_operations.change_runner import VolumeChangeRunner
 from node.api.server.daemon_interface import Backend
 from tests.support import build

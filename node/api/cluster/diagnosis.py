@@ -1,6 +1,7 @@
 """Routes that show the cluster's problems and incidents, and its recent events and usage."""
 
 import asyncio
+import dataclasses
 import datetime as dt
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
@@ -225,13 +226,8 @@ async def _changes(manager: "Manager", clock: Clock) -> AsyncGenerator[object, N
     """Yield an overview of the cluster, and then each change, while `manager` leads."""
     # Imported on first use, because only managers need them.
     from manager.diagnosis.console_overview import KINDS, ConsoleOverview
-    from manager.diagnosis.deployment_problems import release_error_problems
     from manager.diagnosis.route_probes import exposed_services, probe_if_due
-    from manager.diagnosis.route_problems import (
-        probed_problems,
-        slowness_problems,
-        traffic_problems,
-    )
+    from manager.routes.readings import read_routes
     from manager.store.watch import WatchLagged
 
     opened_at = asyncio.get_running_loop().time()
@@ -243,11 +239,8 @@ async def _changes(manager: "Manager", clock: Clock) -> AsyncGenerator[object, N
                 whole = manager.store.view()
             routed = exposed_services(snapshot.view)
             is_trying = probe_if_due(monitor, whole, routed, opened_at)
-            probed = probed_problems(monitor, whole, routed)
-            probed += traffic_problems(snapshot.view, routed, monitor.traffic, probed, snapshot.now)
-            probed += slowness_problems(monitor, routed, probed, snapshot.now)
-            probed += release_error_problems(snapshot.view, monitor.traffic, snapshot.now)
-            changes = await overview.collect_changes(snapshot, probed, trying_routes=is_trying)
+            snapshot = dataclasses.replace(snapshot, routes=read_routes(monitor, whole, routed))
+            changes = await overview.collect_changes(snapshot, trying_routes=is_trying)
             if changes.has_changes:
                 yield changes
             await asyncio.sleep(PAUSE_S)

@@ -28,7 +28,6 @@ from manager.backups.jobs.backup_jobs import BackupJobs
 from manager.backups.restore.coordinator import RestoreCoordinator
 from manager.control.loop import Loop
 from manager.deployments.deployer import Deployer
-from manager.deployments.route_checks import RouteChecks
 from manager.dispatcher import node_status, status_updates
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.cron_jobs import CronJobs
@@ -39,6 +38,7 @@ from manager.scheduler.scheduler import Scheduler
 from manager.state_backups.restored_state import build_restored_state, raft_index_after_restore
 from manager.store import snapshot_codec
 from manager.store.store import Store, Tx, View
+from manager.verdicts.route_checks import RouteChecks
 from manager.volume_operations.reverts import VolumeReverts
 from manager.volume_operations.stack_ownership import VolumeOwnerReconciler
 from manager.volume_operations.volume_moves import VolumeMoves

@@ -15,6 +15,6 @@ async def problems(*objects, managers=()):
         for event in watcher.take_events():
             timeline.record_event(event)
     snapshot = ClusterSnapshot(store.view(), LoopClock().now(), managers, [*timeline])
-    found = run_checks(snapshot, skip=[certificate_problems])  # no route has a certificate here
+    found = run_checks(snapshot, {certificate_problems: []})  # no route has a certificate here
     await store.close()
     return found

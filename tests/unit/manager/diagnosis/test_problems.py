@@ -11,7 +11,7 @@ from common.model.base import Annotations
 from common.model.caller_context import acting_as
 from common.model.node import GONE, NodeState, Role
 from common.model.service import PortConfig, UpdateStatus
-from common.model.task import RestartPolicy, TaskState, TaskStatus
+from common.model.task import NetworkAttachment, RestartPolicy, TaskState, TaskStatus
 from common.reason_codes import Reason
 from manager.access.scoped_view import ScopedView
 from manager.api.diagnosis_subject import Subject
@@ -378,11 +378,11 @@ async def test_a_node_that_another_stack_has_filled_is_an_error_for_a_restricted
 
 
 @pytest.mark.parametrize("labels", [{"shoal.route": "shop.test:80"}, {}])
-async def test_a_proxy_that_fails_on_one_node_affects_the_services_with_routes(labels, monkeypatch):
-    monkeypatch.setattr("manager.diagnosis.checks.probed_problems", lambda *_, **__: [])
+async def test_a_proxy_that_fails_on_one_node_affects_the_services_with_routes(labels):
     web = build.service(replicas=0, labels=labels)
     proxy = build.service(routes.PROXY, global_=True, networks=[routes.NETWORK_ID])
     up = build.task(proxy, slot=0, id="a", node="m1", state=TaskState.RUNNING)
+    up = replace(up, networks_attachments=(NetworkAttachment(network_id=routes.NETWORK_ID),))
     failed = build.task(proxy, slot=0, id="b", node="m2", state=TaskState.REJECTED)
     objects = build.node("m1"), build.node("m2"), web, proxy, up, failed
     store = memory_store()

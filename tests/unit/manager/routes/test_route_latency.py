@@ -8,9 +8,11 @@ from collections.abc import Callable
 import pytest
 
 from common.protocol.usage_history import RouteTraffic
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.route_problems import slowness_problems
 from manager.routes.monitor import RouteMonitor
 from manager.routes.probes import Result, loop_time
+from manager.routes.readings import read_routes
 from manager.routes.traffic_history import STEP, TrafficHistory
 from tests.support import build
 from tests.support.fakes.memory_proposer import LoopClock, memory_store
@@ -120,7 +122,8 @@ async def test_why_warns_unless_the_first_page_is_quick(check, check_s, texts) -
     if check:
         labels["shoal.route.check"] = check
     service = build.service("web", labels=labels)
-    problems = list(slowness_problems(monitor, [service], [], site.now))
+    readings = read_routes(monitor, store.view(), [service])
+    problems = list(slowness_problems(ClusterSnapshot(store.view(), site.now, routes=readings)))
     assert [problem.text for problem in problems] == texts
     assert all(problem.severity == "warning" for problem in problems)
     await store.close()

@@ -19,15 +19,17 @@ from common.probes.http_probe import RESPONSE_S, ProbeResponse
 from common.protocol.port_checks import PortReport, TriedPorts
 from common.protocol.usage_history import RouteTraffic
 from common.readiness_verdict import VerdictState
-from manager.deployments.route_checks import RouteChecks
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.route_probes import QUICK_S, exposed_services, probe_now
 from manager.diagnosis.route_problems import probed_problems
 from manager.dispatcher.requests.port_checks import PortChecks
 from manager.history.route_incidents import detect_incidents
 from manager.routes import proxy_service
 from manager.routes.monitor import RouteMonitor
+from manager.routes.readings import read_routes
 from manager.routes.traffic_history import STEP, TrafficHistory
 from manager.specs import revisions
+from manager.verdicts.route_checks import RouteChecks
 from tests.support import build
 from tests.support.fakes.memory_proposer import LoopClock, memory_store
 
@@ -170,7 +172,8 @@ class Site:
         routed = exposed_services(view)
         async with asyncio.timeout(3):
             await probe_now(self.monitor, view, routed, QUICK_S)
-        problems = probed_problems(self.monitor, view, routed, is_hurried=True)
+        readings = read_routes(self.monitor, view, routed, is_hurried=True)
+        problems = probed_problems(ClusterSnapshot(view, self.clock.now(), routes=readings))
         return [problem.severity for problem in problems]
 
 

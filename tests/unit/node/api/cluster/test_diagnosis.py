@@ -1,6 +1,7 @@
 """Tests the API for problems of the cluster, and for the events of the last hour."""
 
 import asyncio
+from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import msgspec
@@ -9,14 +10,20 @@ from aiohttp.test_utils import TestClient, TestServer
 from msgspec.structs import replace
 
 from common.model import routes
+from common.model.alert import AlertCreate
 from common.model.remedy import command
 from common.model.service import Service
-from common.model.task import NetworkAttachment, TaskState
+from common.model.task import NetworkAttachment, TaskState, TaskStatus
 from common.protocol.problem import HttpsProblem
+from common.protocol.usage_history import RouteTraffic
+from manager.alerts.notifier import Notifier
+from manager.alerts.webhook import DeliveryResult
 from manager.routes import proxy_service
+from manager.routes.traffic_history import STEP
 from node.api.app import make_app
 from tests.support import build
 from tests.support.api_daemon import api_daemon
+from tests.support.fakes.memory_proposer import LoopClock
 
 
 @pytest.fixture
@@ -133,3 +140,70 @@ async def test_a_hung_proxy_is_reported_wherever_its_routes_are(daemon, monkeypa
             assert msgspec.json.decode(await stream.readline())["TryingRoutes"] is True
         assert b"does not answer on m2" in await stream.readline()
         assert "m2" not in await (await client.get("/shoal/problems?service=web")).text()
+
+
+async def add_sites_that_give_errors(daemon):
+    """Visitors of both get errors for a minute. A replica of `crashing` has failed, too."""
+    await add_site(daemon)
+    objects = []
+    for name, replicas in (("running", 1), ("crashing", 2)):
+        service = build.service(name, replicas=replicas, labels={"shoal.route": f"{name}.test:80"})
+        objects += [service, build.task(service, node="m2", state=TaskState.RUNNING)]
+    crash = TaskStatus(state=TaskState.FAILED, err="task: non-zero exit (1)")
+    objects.append(build.task(service, slot=2, node="m2", status=crash))
+    await daemon.manager.store.update(lambda tx: [tx.put(item) for item in objects])
+    names = {"running.test", "crashing.test"}
+    now = LoopClock().now()
+    for count in range(0, 70, 10):
+        now += STEP
+        counters = [
+            RouteTraffic(route=name, requests=count, errors=count, latency_s=0) for name in names
+        ]
+        daemon.manager.route_monitor.traffic.record({"m2": counters}, names, now)
+    daemon.clock = SimpleNamespace(now=lambda: now)
+
+
+async def first_alert(daemon):
+    """Return the errors in the first message of an alert."""
+    manager = daemon.manager
+    messages = asyncio.Queue()
+
+    async def call(alert, text):
+        messages.put_nowait(text)
+        return DeliveryResult("", 0)
+
+    await manager.api.alerts.add(AlertCreate(url="http://127.0.0.1/unused"))
+    notifier = Notifier(
+        store=manager.store,
+        clock=daemon.clock,
+        managers=list,
+        call=call,
+        monitor=manager.route_monitor,
+    )
+    async with asyncio.TaskGroup() as group:
+        running = group.create_task(notifier.run(list))
+        message = await messages.get()
+        running.cancel()
+    return [line for line in message.splitlines() if line.startswith("error")]
+
+
+async def test_why_the_console_and_alerts_agree(daemon, monkeypatch):
+    async def probe(view, address, route):
+        return replace(route, answer="http", status=200)
+
+    monkeypatch.setattr("manager.routes.status.probe_route", probe)
+    monkeypatch.setattr("manager.routes.status.proxy_hangs", AsyncMock(return_value=True))
+    monkeypatch.setattr("manager.acme.https_checks.visit", AsyncMock(return_value=None))
+    monkeypatch.setattr("manager.alerts.notifications.ALERT_AFTER_S", 0)
+    await add_sites_that_give_errors(daemon)
+    async with TestClient(TestServer(make_app(daemon))) as client:
+        listed = await (await client.get("/shoal/problems")).json()
+        stream = (await client.get("/shoal/watch")).content
+        assert msgspec.json.decode(await stream.readline())["Problems"] == listed
+    errors = [f"error {p['Name']}: {p['Text']}" for p in listed if p["Severity"] == "error"]
+    assert await first_alert(daemon) == errors
+    assert "error running: answers with errors at running.test" in errors
+    assert f"error {routes.PROXY}: does not answer on m2" in errors
+    assert "error crashing: 1 of 2 tasks running" in errors
+    assert "error crashing: answers with errors at crashing.test" not in errors
+    assert any(problem.get("TaskErrors") for problem in listed)
