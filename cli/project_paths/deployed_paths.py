@@ -5,7 +5,8 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from cli.client.client import Client
-from cli.client.errors import ApiError
+from cli.client.deployed_stack import stack_path
+from cli.client.errors import ApiError, ignore_not_found
 from cli.project_paths import mount_planner
 from cli.project_paths.mount_planner import DeployedPaths
 from cli.project_paths.relative_mounts import RelativeMount, bind_mounts
@@ -37,7 +38,34 @@ def fetch_deployed_paths(
                 *mount_planner.previous_bind_sources(path, uses, stack, deployed),
             }
     asked = sorted(source for source in sources if source.startswith("/"))
-    return deployed._replace(asked=asked, nodes=_query_nodes(client, asked))
+    deployed = deployed._replace(asked=asked, nodes=_query_nodes(client, asked))
+    if not running.checks_losses:  # this leader compares no files
+        return deployed
+    former = _query_former_files(client, stack["Name"], uses, deployed)
+    return deployed._replace(former_files=former)
+
+
+def _query_former_files(
+    client: Client, stack: str, uses: Mapping[str, Sequence[RelativeMount]], deployed: DeployedPaths
+) -> dict[str, set[str]]:
+    """Return the files that each returning volume had, and those of the paths that it replaces."""
+    mounted = deployed.mounted_paths()
+    former: dict[str, set[str]] = {}
+    for path, decision in deployed.decisions.items():
+        if decision.kind != "volume" or path not in uses or path in mounted:
+            continue
+        targets = {use.mount["Target"] for use in uses[path]}
+        replaced = [old for old in mounted if old not in uses and mounted[old] & targets]
+        former[path] = {
+            name for each in (path, *replaced) for name in _query_files(client, stack, each)
+        }
+    return former
+
+
+def _query_files(client: Client, stack: str, path: str) -> list[str]:
+    # With --rename-volume, a new stack has decisions, too.
+    found = ignore_not_found(lambda: client.get(stack_path(stack), files=path))
+    return found.get("Files", []) if found else []
 
 
 def _query_nodes(client: Client, sources: list[str]) -> list[PathsFoundOnNode]:

@@ -45,6 +45,7 @@ class DeployedPaths(NamedTuple):
     homes: Collection[str] = ()  # names of volumes, and STACK:PATH for bind mounts
     nodes: Sequence[PathsFoundOnNode] = ()  # empty if they cannot be asked
     asked: Collection[str] = ()  # the paths that the nodes were asked for
+    former_files: Mapping[str, Collection[str]] = {}  # names within paths that are mounted again
 
     def nodes_with_path(self, source: str) -> list[str]:
         return [node.hostname for node in self.nodes if source in node.found]

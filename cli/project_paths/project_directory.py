@@ -62,6 +62,7 @@ class ReadRequest(NamedTuple):
     inner: Collection[Path] = ()  # mounted paths within it, which are read by themselves
     has_consent: bool = False  # to send it from the home directory
     is_compared: bool = False  # the leader will compare it with deployed files
+    former_files: Collection[str] = ()  # what it had before it was unmounted, named as if sent
 
 
 class ProjectDirectory:
@@ -129,9 +130,7 @@ class ProjectDirectory:
         logs = [entry for entry in untracked if _is_log(entry)]
         has_local_run = request.decision.kind == "volume" and bool(walk.databases or logs)
         if has_local_run and not request.decision.choice:
-            # The keys and uploads beside a database are the program's own. But without git, the
-            # settings look the same, and only the leader can tell, by the deployed files.
-            left_out = logs if request.is_compared and not git.has_history else untracked
+            left_out = _left_by_local_run(request, untracked, logs, has_git=git.has_history)
             walk.leftovers += [entry for entry in left_out if not walk.is_directory(entry)]
             entries = sorted(set(entries) - set(left_out))
         if not is_personal:
@@ -356,6 +355,22 @@ class _Walk:
         if self._decision.kind != "volume" or self._decision.choice:
             return False
         return self._is_ignored(entry) or entry.lstat().st_uid not in self._modes.own_uids
+
+
+def _left_by_local_run(
+    request: ReadRequest, untracked: list[Path], logs: list[Path], *, has_git: bool
+) -> list[Path]:
+    """Return the entries beside a database or log that are not sent.
+
+    Keys and uploads there are the program's own. But without git, the settings look the same, and
+    only the leader can tell, by the files that the path has or had.
+    """
+    if has_git:
+        return untracked
+    if request.is_compared:
+        return logs
+    former = {request.source / name for name in request.former_files}.difference(logs)
+    return [entry for entry in untracked if entry not in former]
 
 
 def _without(names: Iterable[str], paths: Collection[str]) -> list[str]:

@@ -355,6 +355,7 @@ class _Paths:
             inner={source / name for name in inner.values()},
             has_consent=path not in self._withheld,
             is_compared=has_files and self._options.leader_compares,
+            former_files=self._deployed.former_files.get(path, ()),
         )
         files = self._checkout.read_files(request)
         self._check_approved(request, files)

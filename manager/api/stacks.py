@@ -37,7 +37,7 @@ from manager.api import admission, networks, services, stack_variables, validate
 from manager.api.list_filters import Filters, Test, apply_filters
 from manager.api.secrets import K, S, SecretsAndConfigs
 from manager.api.viewable_source import viewable_source
-from manager.deployments import contents, history, version_changes
+from manager.deployments import contents, history, project_files, version_changes
 from manager.orchestrator import removed_stacks, secret_versions, service_conflicts
 from manager.queries import cluster_volumes, pull_credentials, visibility
 from manager.queries.backup_job_template import find_backup_template
@@ -84,6 +84,7 @@ class StackSummary(Model, frozen=True, kw_only=True):
     expires_at: dt.datetime | None = None
     deployment: int = 0  # only from `get_earlier_release`
     leftover: StackInputs | None = None  # only from `get_removed`
+    files: tuple[str, ...] = ()  # only from `get_with_files`
 
 
 class Stacks:
@@ -138,6 +139,14 @@ class Stacks:
                 found = replace(found, pending=contents.pending_specs(view, last))
         inputs = next((stack.inputs for stack in view.find(Stack, name=name)), None)
         return replace(found, inputs=stack_variables.inputs_for_caller(self._whole(), name, inputs))
+
+    def get_with_files(self, name: str, path: str) -> StackSummary:
+        """Return a stack with the last files of a relative path. Raises NotFound and Forbidden."""
+        found = self.get(name)
+        if (caller := non_admin_caller()) and caller.role is not AccessRole.DEPLOY:
+            raise caller.missing_role_error(AccessRole.DEPLOY)
+        names = project_files.last_file_names(self._store.view(), name, path, found.labels)
+        return replace(found, files=tuple(names))
 
     def get_copyable_variables(self, name: str) -> StackSummary | None:
         """Return only the variables of a stack, if the caller may do no more than copy them."""

@@ -84,6 +84,12 @@ def complete(
     return spec, sorted(losses.values(), key=lambda loss: loss.subject)
 
 
+def last_file_names(view: View, stack: str, path: str, labels: Mapping[str, str]) -> list[str]:
+    """Return the names within `path` of the files that it was last deployed with."""
+    files = _last_files(view, stack, path, _decisions(labels).get(path))
+    return sorted(_inner_name(path, name) for name in files)
+
+
 def _mounts(service: ServiceSpec) -> tuple[ProjectMount, ...]:
     return project_mounts.from_spec(service.task_template.container_spec)
 

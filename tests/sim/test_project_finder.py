@@ -158,6 +158,14 @@ CASES = {
     "the volume's side of a file that has deployed content": (
         "start; deploy ann; upload ann config/app.ini; edit ann config/app.ini; choose ann volume"
     ),
+    "an edit beside a local log in a path that is mounted again": (
+        "start; deploy ann; app write config/users.yml; rename ann config; deploy ann +yes; "
+        "run ann config/server.log; edit ann config/users.yml; rename ann config; deploy ann +yes"
+    ),
+    "a local run's key in a path that is mounted again": (
+        "start; deploy ann; app write config/users.yml; rename ann config; deploy ann +yes; "
+        "run ann config/server.log config/signing.key; rename ann config; deploy ann +yes"
+    ),
 }
 
 
@@ -171,15 +179,6 @@ def finder():
 def test_a_sequence_that_has_failed_keeps_the_rules(finder, name):
     result = finder.run(CASES[name].split("; "))
     assert result.broken is None, "\n".join(result.log)
-
-
-@pytest.mark.xfail(strict=True, reason="the command cannot tell that the path has had files")
-def test_without_git_a_path_that_is_mounted_again_gets_edits_beside_a_local_log(finder):
-    steps = (
-        "start; deploy ann; app write config/users.yml; rename ann config; deploy ann +yes; "
-        "run ann config/server.log; edit ann config/users.yml; rename ann config; deploy ann +yes"
-    )
-    assert finder.run(steps.split("; ")).broken is None
 
 
 @pytest.mark.parametrize("seed", range(8))

@@ -62,6 +62,8 @@ class StackRoutes:
     async def inspect(self, request: web.Request) -> web.StreamResponse:
         stacks = leading_manager(self._daemon).api.stacks
         name = request.match_info["name"]
+        if path := request.query.get("files"):
+            return json_response(stacks.get_with_files(name, path))
         if not params.flag(request, "inputs"):
             return json_response(stacks.get(name))
         if params.flag(request, "removed") and (removed := stacks.get_removed(name)):

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from cli.client.errors import ApiError
 from cli.deploy import pipeline
 from common.model import project_mounts
 from common.model.secret import Secret
@@ -283,6 +284,43 @@ def test_a_volume_that_is_mounted_again_asks_only_for_what_it_did_not_have(team,
     team.enter("ann", compose(mount, other) | {"d/tls.key": "production"})
     team.run(DEPLOY)
     assert files(team) == {"/d/tls.key": "production"}
+
+
+@pytest.mark.parametrize("trace", [{"d/server.log": "started"}, {"d/app.db": SQLITE}])
+def test_beside_a_local_run_a_volume_that_is_mounted_again_gets_only_files_that_it_had(team, trace):
+    team.enter("ann", compose("./d:/d") | {"d/etc/a": "a"})
+    team.run(DEPLOY)
+    team.enter("ann", compose("./e:/d") | {"e/b": "b"})
+    team.run(f"{DEPLOY} --accept-losses")
+    edits = {"d/etc/a": "edited", "d/b": "edited"}
+    team.enter("ann", compose("./d:/d") | edits | trace | {"d/signing.key": "development"})
+    assert "d/signing.key" in team.run(f"{DEPLOY} --accept-losses")
+    assert files(team) == {"/d/etc/a": "edited", "/d/b": "edited"}
+
+
+def test_a_local_run_does_not_replace_the_key_of_a_volume_that_is_mounted_again_unasked(team):
+    team.enter("ann", compose("./d:/d") | {"d/tls.key": "production"})
+    team.run(DEPLOY)
+    team.enter("ann", compose())
+    team.run(f"{DEPLOY} --accept-losses")
+    team.enter("bob", compose("./d:/d") | {"d/tls.key": "development", "d/server.log": "started"})
+    assert "./d/tls.key is not in git, and would replace" in team.run(DEPLOY, fails=True)
+
+
+def test_only_who_may_deploy_a_stack_gets_the_names_of_its_files(team):
+    team.enter("ann", compose("./d:/d") | {"d/etc/a": "a"})
+    team.run(DEPLOY)
+
+    def names(path):
+        return team.call("GET", "/shoal/stacks/s", query={"files": path}).get("Files")
+
+    team.role = "deploy"
+    assert names("./d") == ["etc/a"]
+    assert names("./other") is None
+    for role, stack in (("view", "s"), ("deploy", "other")):
+        team.role, team.stacks = role, [stack]
+        with pytest.raises(ApiError):
+            names("./d")
 
 
 def test_a_volume_that_began_empty_takes_no_files_unasked(team):
