@@ -331,6 +331,8 @@ def _other_copies(view: View, record: VolumeRecord) -> MountWithoutBackup | None
     if is_excluded(view, record.id):
         reason, is_wanted = "it has the label shoal.backup=off", True
     elif original_volume_name(record.id) or all(copy.state in replaced for copy in copies):
+        if saved:
+            return None  # the files in use have their backup
         reason, is_wanted = f"the files on {where} are an old copy", True
     elif saved:
         reason = f"only its home is backed up, not the files on {where}"

@@ -19,6 +19,7 @@ from common.model.backups import (
 from common.model.caller_context import acting_as
 from common.model.mounts import Mount, VolumeOptions
 from common.model.task import ContainerSpec
+from common.model.volume import VolumeRecord
 from common.protocol import backups as actions
 from common.protocol.node_resources import ResourceReport
 from manager.alerts.notifications import ALERT_AFTER_S, ErrorTracker
@@ -187,6 +188,17 @@ async def test_a_repository_that_has_vanished_is_not_replaced_silently(nodes, db
         steps = [one.step async for one in nodes.plans.enable(BackupPlanCreate(kit=KIT))]
         assert any("versions are gone" in step for step in steps) == is_gone
         nodes.snapshots.clear()
+
+
+async def test_an_old_copy_does_not_make_a_volume_with_a_backup_uncovered(disks, nodes, db):
+    await nodes.run()
+    home = disks.where(db)[0]
+    await disks.put_files(other(home), "data")
+    await disks.homes.set("data", other(home))
+    await disks.rest()
+    view = nodes.store.view()
+    assert len(view.get(VolumeRecord, "data").copies) == 2
+    assert coverage.find_uncovered_data(view) == []
 
 
 async def test_volumes_that_no_task_uses_are_not_covered(disks, nodes, db):
