@@ -119,6 +119,12 @@ def node_reason(message: str) -> Reason:
     return _first_match(_NODES, message)
 
 
+def taken_port(warning: str) -> str:
+    """Return the published port, such as "80/tcp", that a node's warning is about; or ""."""
+    found = re.match(r"published port (\d+/\w+) is not answered on ", warning)
+    return found[1] if found else ""
+
+
 def has_cause(status: str) -> bool:
     """Whether a service's status in a deployment of release 0.5.0 says why it is not ready."""
     return ": " in status

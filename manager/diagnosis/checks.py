@@ -25,7 +25,7 @@ from manager.diagnosis.deployment_problems import (
     release_error_problems,
 )
 from manager.diagnosis.manager_problems import manager_problems
-from manager.diagnosis.node_problems import host_name_problems, node_problems
+from manager.diagnosis.node_problems import has_taken_port_of, host_name_problems, node_problems
 from manager.diagnosis.port_problems import port_problems
 from manager.diagnosis.route_probes import QUICK_S, exposed_services, probe_now
 from manager.diagnosis.route_problems import (
@@ -166,6 +166,7 @@ def _affects(
     return (
         # On a full disk, a task still counts as running while its writes fail.
         is_shortage_of(snapshot.view, problem, service.id, snapshot.now)
+        or has_taken_port_of(snapshot.view, problem, service)
         or (problem.kind, problem.name) == ("stack", service.spec.labels.get(STACK))
         or (problem.kind == "backup" and problem.name in backups)
         or affects_service_network(problem.kind, problem.name, service)

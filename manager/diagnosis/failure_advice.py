@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterable
 
 from common.model.extension_labels import STACK
+from common.model.node import Node
 from common.model.remedy import OR, Words, command, guess, shell_command
 from common.model.routes import is_proxy_task
 from common.model.service import Service
@@ -13,21 +14,24 @@ from common.reason_codes import Reason
 from manager.diagnosis.advice import format_names, service_update_command
 from manager.diagnosis.placement_advice import dynamic_ports_remedy
 from manager.orchestrator.tight_updates import STOP_FIRST_SETTING
+from manager.queries.nodes import hostname_or_id
 from manager.scheduler.task_resources import required_resources
 from manager.store.view import View
 
 _MIB = 1 << 20
+_USABLE_SHARE = 0.75  # of a machine's memory; the kernel and the daemon need the rest
 
 
-def failure_remedies(service: Service, task: Task, node: str) -> tuple[Words, ...]:
-    """Return the ways to prevent the end that `task` had on the node named `node`."""
+def failure_remedies(service: Service, task: Task, machine: Node | None) -> tuple[Words, ...]:
+    """Return the ways to prevent the end that `task` had on `machine`."""
+    node = hostname_or_id(machine) if machine is not None else "a removed node"
     reason = task.status.reason
     tail = command("service", "logs", "--tail", 50, service.spec.name)
     logs = "see what the containers print: " + tail
     if task.status.state is TaskState.COMPLETE:
         return ("keep its command in the foreground; what should run only once is a job", logs)
     if reason is Reason.OUT_OF_MEMORY:
-        return (guess(_more_memory(service, task, node)),)
+        return (guess(_more_memory(service, task, machine, node)),)
     if reason is Reason.UNHEALTHY:
         return logs, *map(guess, _health_remedies(service, task))
     if reason is Reason.DISK_EVICTED:
@@ -77,15 +81,26 @@ def _health_remedies(service: Service, task: Task) -> tuple[Words, ...]:
     return ways
 
 
-def _more_memory(service: Service, task: Task, node: str) -> Words:
+def _more_memory(service: Service, task: Task, machine: Node | None, node: str) -> Words:
     limits = task.spec.resources.limits if task.spec.resources is not None else None
     if limits is None or not limits.memory_bytes:
         cause = f"it has no limit, so {node} itself lacks memory"
         return f"{cause}; see what uses it: " + command("top")
     limit = -(-limits.memory_bytes // _MIB)
+    if not (raised := raised_limit(limits.memory_bytes, machine)):
+        return f"give {node} more memory: it has no room for a limit above {limit} MiB"
     return f"raise its limit of {limit} MiB: " + service_update_command(
-        service, "--limit-memory", f"{2 * limit}M"
+        service, "--limit-memory", f"{-(-raised // _MIB)}M"
     )
+
+
+def raised_limit(limit: int, node: Node | None) -> int:
+    """Return twice `limit`, or the most that a task can get on `node`; 0 if that is no more."""
+    memory = node.description.resources.memory_bytes if node is not None else 0
+    if not memory:
+        return 2 * limit
+    most = int(_USABLE_SHARE * memory) // _MIB * _MIB
+    return min(2 * limit, most) if most > limit else 0
 
 
 def _not_started(service: Service, task: Task, node: str) -> tuple[Words, ...]:

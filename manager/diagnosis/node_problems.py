@@ -4,8 +4,10 @@ from collections import Counter
 from collections.abc import Iterator
 from functools import partial
 
+from common.legacy_messages import taken_port
 from common.model.node import Node, NodeState, Role
-from common.model.remedy import OR, Words, command, join_remedies, upgrade_remedy
+from common.model.remedy import OR, Words, command, join_remedies, shell_command, upgrade_remedy
+from common.model.service import Service
 from common.model.task import Task
 from common.protocol.problem import Problem
 from common.reason_codes import Reason
@@ -107,6 +109,16 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
             reasons=tuple(full[:REASONS_MAX]),
             remedy=join_remedies(OR, ways),
         )
+    if taken := [warning for warning in others if taken_port(warning)]:
+        others = [warning for warning in others if warning not in taken]
+        yield problem(
+            severity="warning",
+            text="does not answer at all published ports",
+            reason_code=Reason.PORT_TAKEN.value,
+            reasons=tuple(taken[:REASONS_MAX]),
+            remedy=f"stop the program that has the port on {name}; to find it, run there: "
+            + shell_command("ss", "-tulpn"),
+        )
     if others:
         warnings = tuple(others[:REASONS_MAX])
         has_copy = bool(node.description.warnings_with_reason(Reason.NODE_CLONED))
@@ -119,6 +131,15 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
             if has_copy
             else "run on that machine: " + command("check"),
         )
+
+
+def has_taken_port_of(view: View, problem: Problem, service: Service) -> bool:
+    """Whether `problem` is that of a node at which another program has a port of `service`."""
+    node = view.get(Node, problem.id) if problem.reason_code == Reason.PORT_TAKEN else None
+    if node is None:
+        return False
+    ports = {f"{port.published_port}/{port.protocol}" for port in service.endpoint.ports}
+    return not ports.isdisjoint(map(taken_port, node.description.warnings))
 
 
 def _only_files(view: View, node: Node) -> list[str]:

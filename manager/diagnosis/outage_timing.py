@@ -8,6 +8,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.history.timeline import TimelineEntry
 from manager.orchestrator.reconcile_state import Slot, TaskPlan, has_exited, node_is_down
+from manager.orchestrator.task_watch import STABLE
 from manager.specs import defaults
 from manager.store.view import View
 
@@ -40,7 +41,8 @@ def _start_in(
         if has_exited(task):
             since = task.status.timestamp
             began = task.start_after or task.created_at
-            if state is not TaskState.REJECTED and since - began >= STEADY:
+            has_served = task.status.ran_s >= STABLE.total_seconds()
+            if has_served or (state is not TaskState.REJECTED and since - began >= STEADY):
                 return since
         elif not task.desired_state.to_run:
             # A task that a manager has stopped served until then, perhaps beside its successor.

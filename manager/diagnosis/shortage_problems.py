@@ -25,7 +25,8 @@ from manager.diagnosis.advice import (
     service_update_command,
 )
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
-from manager.diagnosis.failure_advice import delete_files_remedies, stop_first_remedy
+from manager.diagnosis.failure_advice import delete_files_remedies, raised_limit, stop_first_remedy
+from manager.diagnosis.node_problems import full_disk_warnings
 from manager.history.shortage_texts import MIB, format_memory, grower_text, headline, victim_text
 from manager.orchestrator.tight_updates import KILLED_BESIDE, running_predecessor
 from manager.queries.nodes import hostname_or_id
@@ -33,6 +34,7 @@ from manager.queries.visibility import stack_of_service
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.specs.revisions import current_revision
 from manager.store.view import View
+from manager.verdicts import progress
 
 ERROR_FOR = dt.timedelta(minutes=10)  # after the last kill; then it is a warning
 WARNING_FOR = dt.timedelta(hours=1)
@@ -54,7 +56,7 @@ def shortage_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         groups.setdefault((shortage.kind, subject), []).append((incident, shortage))
     for (kind, id), events in groups.items():
         if kind is ShortageKind.TASK_MEMORY and (service := view.get(Service, id)):
-            yield from _limit_problems(service, events, now)
+            yield from _limit_problems(view, service, events, now)
         elif kind is not ShortageKind.TASK_MEMORY and (node := view.get(Node, id)):
             yield _node_problem(snapshot, node, events)
     for node_id, pressure in snapshot.pressure.items():
@@ -109,14 +111,20 @@ def _victim_reasons(events: Sequence[_Event], now: dt.datetime) -> list[str]:
 
 
 def _limit_problems(
-    service: Service, events: Sequence[_Event], now: dt.datetime
+    view: View, service: Service, events: Sequence[_Event], now: dt.datetime
 ) -> Iterator[Problem]:
     if not (limit := _memory_limit(service.spec.task_template)):
         return
+    node = view.get(Node, events[0][0].node_id)
+    ways: list[Words] = [_see_logs(service)]
+    if raised := raised_limit(limit, node):
+        ways.insert(0, _set_limit("raise its limit", service, raised))
+    elif node is not None:
+        ways.append(_more_memory(node) + ", and then raise the limit")
     problem = Problem.for_service(
         service,
         f"ran out of memory at its limit of {format_memory(limit)}",
-        _set_limit("raise its limit", service, 2 * limit) + OR + _see_logs(service),
+        join_remedies(OR, ways),
         _victim_reasons(events, now),
         "error" if now - events[0][1].at < ERROR_FOR else "warning",
     )
@@ -141,7 +149,9 @@ def _node_problem(snapshot: ClusterSnapshot, node: Node, events: Sequence[_Event
             cause = _two_copies_text(service, old, snapshot.resources.get(node.id))
             ways = [stop_first_remedy(service), _see_logs(service), _more_memory(node)]
     else:
-        ways = _disk_remedies(view, node, latest)
+        has_room = _has_disk_room(node, snapshot.resources.get(node.id))
+        is_acute = is_acute and (not has_room or _is_down(view, latest.victim))
+        ways = _disk_remedies(view, node, latest, has_room=has_room)
         reason = Reason.DISK_FULL
     return Problem(
         severity="error" if is_acute else "warning",
@@ -195,7 +205,17 @@ def _fitting_limit(service: Service, before: int, now: int) -> int:
     return limit if limit < min(now, present) else 0
 
 
-def _disk_remedies(view: View, node: Node, shortage: Shortage) -> list[Words]:
+def _is_down(view: View, victim: Consumer | None) -> bool:
+    service = _service_of(view, victim)
+    return service is not None and not progress.evaluate_service(view, service, None).is_ready
+
+
+def _has_disk_room(node: Node, resources: ResourceReport | None) -> bool:
+    """A node keeps its warning for as long as the runaway may not write."""
+    return resources is not None and resources.disk_available > 0 and not full_disk_warnings(node)
+
+
+def _disk_remedies(view: View, node: Node, shortage: Shortage, *, has_room: bool) -> list[Words]:
     larger = f"give {hostname_or_id(node)} a larger disk"
     usage = f"see on {hostname_or_id(node)} what takes the space: " + command(
         "system", "df", "--verbose"
@@ -203,7 +223,7 @@ def _disk_remedies(view: View, node: Node, shortage: Shortage) -> list[Words]:
     if (service := _service_of(view, shortage.victim)) is None:
         return [usage, larger]
     name = service.spec.name
-    ways = delete_files_remedies(view, _tasks_on(view, service.id, node.id))
+    ways = [] if has_room else delete_files_remedies(view, _tasks_on(view, service.id, node.id))
     ways.append(f"make {name} write less; " + _see_logs(service))
     if service.previous_spec is not None:
         ways.append("if its last change is the cause: " + command("service", "rollback", name))

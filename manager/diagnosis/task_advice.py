@@ -325,7 +325,7 @@ def explain_task_exit(view: View, service: Service, tasks: Sequence[Task], ended
         if is_done
         else f"the last task that failed, on {place}: {error}"
     ]
-    ways = failure_advice.failure_remedies(service, ended, place)
+    ways = failure_advice.failure_remedies(service, ended, node)
     slot = TaskPlan(task for task in tasks if slot_key(task) == slot_key(ended)).slots()[
         slot_key(ended)
     ]

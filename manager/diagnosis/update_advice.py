@@ -34,7 +34,7 @@ def explain_paused_update(
     reasons: tuple[str, ...] = (status.message,) if status is not None and status.message else ()
     ways: tuple[Words, ...] = ()
     if failed := max(filter(has_exited, new), key=lambda t: t.status.timestamp, default=None):
-        ways = failure_advice.failure_remedies(service, failed, _place(view, failed))
+        ways = failure_advice.failure_remedies(service, failed, view.get(Node, failed.node_id))
         if tight_updates.is_crowded_out(failed, tasks):
             reasons += (tight_updates.KILLED_BESIDE,)
             ways = (failure_advice.stop_first_remedy(service),)

@@ -256,7 +256,7 @@ async def test_a_cluster_without_a_leader_has_a_problem():
 def test_the_advice_fits_the_error_that_a_node_reports(error, advice):
     web = build.service("web")
     task = build.task(web, status=TaskStatus(state=TaskState.FAILED, err=error))
-    assert advice in str(failure_remedies(web, task, "m1"))
+    assert advice in str(failure_remedies(web, task, build.node("m1")))
 
 
 async def test_an_update_is_stuck_behind_a_service_that_does_not_listen():

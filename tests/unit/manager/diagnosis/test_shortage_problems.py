@@ -4,6 +4,7 @@ import asyncio
 import datetime as dt
 import json
 import random
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -27,6 +28,7 @@ from manager.history.shortages import NodePressure, ShortageRecorder
 from manager.verdicts import progress
 from tests.support.fakes.memory_proposer import LoopClock
 from tests.unit.manager.diagnosis.situations import cluster, said, ways
+from worker.network.ingress.port_publisher import PortPublisher
 from worker.pressure.shortage_log import ShortageLog
 
 __all__ = ["cluster"]
@@ -236,6 +238,72 @@ async def test_why_first_offers_to_delete_files_in_the_volume_that_a_task_has_fi
     for problem in (node, service):
         assert problem["Remedy"].startswith("delete files in /uploads")
         assert ways(problem)[0] == ["stack run --entrypoint sh shop up"]
+
+
+async def test_a_disk_error_and_the_advice_to_delete_files_end_with_the_clean_up(shop):
+    mount = "--mount type=volume,source=uploads,target=/up"
+    await shop.run(f"service create --name shop_up {STACK}=shop {mount} {ON_M1} web:1")
+    up = part(shop, "shop_up")
+    evicted = TaskStatus(state=TaskState.FAILED, reason_code=Reason.DISK_EVICTED)
+    await shop.put(replace(shop.store.view().get(Task, up.task_id), status=evicted))
+    await suffer(shop, ShortageKind.DISK_EVICTION, victim=up, grower=up)
+    reports = shop._daemon.manager.resource_reports
+    reports["m1"] = replace(left(500), disk_total=20 * GIB, disk_available=GIB)
+    await shop.describe("m1", warnings=("a disk is full: shop_up has filled volume uploads",))
+    for problem in await shop.problems("m1"):
+        assert (problem["Severity"], problem["Remedy"][:19]) == ("error", "delete files in /up")
+    await shop.describe("m1", warnings=())
+    [problem] = await shop.problems()
+    assert problem["Severity"] == "warning"
+    assert "delete files" not in problem["Remedy"]
+    shop.outcome = lambda _: TaskStatus(state=TaskState.FAILED)
+    await shop.put(
+        replace(shop.store.view().get(Task, part(shop, "shop_up").task_id), status=evicted)
+    )
+    cause, *_ = await shop.problems()
+    assert (cause["Severity"], cause["Text"]) == ("error", "ran short of disk space")
+
+
+@pytest.mark.parametrize(("limit", "raised"), [("1G", "2048M"), ("5G", "6144M"), ("6G", "")])
+async def test_no_limit_is_advised_that_the_machine_cannot_give(shop, limit, raised):
+    shop.outcome = lambda _: TaskStatus(state=TaskState.FAILED, reason_code=Reason.OUT_OF_MEMORY)
+    await shop.run(f"service create --name a --limit-memory {limit} {ON_M1} web:1")
+    [missing] = await shop.problems()
+    await suffer(shop, ShortageKind.TASK_MEMORY, victim=part(shop, "a"))
+    killed, _ = await shop.problems()
+    for problem in (missing, killed):
+        assert ways(problem) == [[f"service update --limit-memory {raised} a"]] * bool(raised)
+        assert ("give m1 more memory" in problem["Remedy"]) == (not raised)
+
+
+@pytest.mark.parametrize(("ran_s", "counts_from"), [(20, 1), (1, 0)])
+async def test_an_outage_counts_from_the_last_task_that_has_served(shop, ran_s, counts_from):
+    await shop.wait(100)
+    stops = []
+    for _ in range(2):
+        task = shop.store.view().get(Task, part(shop, "shop_web").task_id)
+        stops.append(shop.now)
+        if len(stops) == 2:
+            shop.outcome = lambda _: TaskStatus(state=TaskState.STARTING)
+        failed = TaskStatus(state=TaskState.FAILED, timestamp=shop.now, ran_s=ran_s)
+        await shop.put(replace(task, status=failed))
+        await shop.wait(20)
+    [problem] = await shop.problems()
+    assert dt.datetime.fromisoformat(problem["Since"]) == stops[counts_from]
+
+
+async def test_a_port_that_another_program_has_on_one_node_concerns_its_stack(shop):
+    await shop.run("service update --publish-add 8091:80 shop_web")
+    allocator = Mock(claim_service_port=lambda *_: "another program has it")
+    publisher = PortPublisher(allocator, Mock())
+    publisher.publish((), {("tcp", 8091): set()})
+    await shop.describe("m3", warnings=tuple(publisher.port_errors()))
+    for name in ("", "shop", "shop_web"):
+        [problem] = await shop.problems(name)
+        assert (problem["Name"], "8091/tcp" in said(problem)) == ("m3", True)
+    assert not await shop.problems("blog")
+    await shop.describe("m3", warnings=())
+    assert not await shop.problems("shop")
 
 
 async def test_a_slow_first_start_is_not_said_to_last_for_ever(shop):
