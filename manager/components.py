@@ -32,7 +32,7 @@ from manager.control.loop import Loop
 from manager.csi.csi_controller import CSIController
 from manager.csi.provisioner import Provisioner
 from manager.deployments.deployer import Deployer
-from manager.deployments.late_failures import ReleaseWatcher
+from manager.deployments.release_watcher import ReleaseWatcher
 from manager.dispatcher.assignments.secret_plugin_client import plugin_secret_fetcher
 from manager.dispatcher.dispatcher import Dispatcher
 from manager.dispatcher.liveness.tcp_probe import accepts_connections

@@ -72,7 +72,7 @@ class Deployment(Object, frozen=True, kw_only=True):
     rollback_to: int = 0  # for a rollback: the deployment whose specs it has
     rolled_back_by: int = 0  # the rollback that its failure has started
     finished_at: dt.datetime | None = None
-    failed_at: dt.datetime | None = None  # set if it had succeeded first (`late_failures.py`)
+    failed_at: dt.datetime | None = None  # set if it had succeeded first (`release_watcher.py`)
     error: str = ""
     failed_task: str = ""  # id of the task whose log may have the cause
 

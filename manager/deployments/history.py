@@ -30,6 +30,7 @@ def expired_deployments(history: Sequence[Deployment]) -> list[Deployment]:
     needed = (
         history[0],
         last_successful(history),
+        last_unsuspected(history),
         next(iter(successful_deployments(history)), None),
     )
     found, size = [], 0
@@ -72,7 +73,7 @@ def old_release_images(view: View, named: Collection[str]) -> list[str]:
     deployments = sorted(view.all(Deployment), key=lambda deployment: deployment.created_at)
     for stack in {deployment.stack for deployment in deployments}:
         history = list_deployments(view, stack)
-        targets = (last_successful(history), last_other_release(history))
+        targets = (last_successful(history), last_unsuspected(history), last_other_release(history))
         for deployment in (history[0], *successful_deployments(history)[:1], *targets):
             needed.update(deployment.images if deployment else ())
     ranks = {
@@ -177,10 +178,32 @@ def rollback_target(history: Sequence[Deployment], stack: str, number: int) -> D
 
 
 def successful_deployments(history: Sequence[Deployment]) -> list[Deployment]:
-    """Return those that succeeded. Unverified ones count only if no recent one was verified."""
-    if any(one.verdict is VerdictState.READY for one in history[:KEPT]):
-        return [one for one in history if one.verdict is VerdictState.READY]
-    return [one for one in history if one.state == SUCCEEDED]
+    """Return those that succeeded. Unverified ones count only if no recent one was verified.
+
+    A failure after the end is only a suspicion. To skip a release for it would run older code on
+    that release's data, unasked.
+    """
+    verified = [past for past in history if past.verdict is VerdictState.READY or past.failed_at]
+    if verified and history.index(verified[0]) < KEPT:
+        return verified
+    return [past for past in history if past.has_served]
+
+
+def last_unsuspected(history: Sequence[Deployment]) -> Deployment | None:
+    """Return the target of a rollback, or the good one before it if that has failed afterwards."""
+    target = last_successful(history)
+    if target is None or target.failed_at is None:
+        return target
+    suspects = [past for past in history if past.failed_at is not None]
+    return next(
+        (
+            past
+            for past in successful_deployments(history)
+            if past.number < target.number and past.failed_at is None
+            if not any(_has_same_specs(past, suspect) for suspect in suspects)
+        ),
+        None,
+    )
 
 
 def _has_same_specs(one: Deployment, other: Deployment) -> bool:

@@ -4,44 +4,50 @@ A failed deployment leaves the old services running, so none of them need have a
 """
 
 import datetime as dt
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
 
-from common.model.deployment import FAILED, RUNNING, SUCCEEDED, Deployment
+from common.model.deployment import FAILED, RUNNING, SUCCEEDED, Deployment, DeploymentStep
 from common.model.extension_labels import STACK
 from common.model.project_mounts import FileConflict, Side
 from common.model.remedy import OR, Remedy, command, join_remedies
-from common.model.routes import CHECK_OFF
+from common.model.routes import CHECK_OFF, PROXY
 from common.model.service import Service
 from common.protocol.problem import Problem
+from common.readiness_verdict import VerdictState
 from common.reason_codes import Reason
 from manager.deployments import contents, file_conflicts, history
-from manager.deployments.late_failures import WATCH
 from manager.diagnosis.advice import REASONS_MAX, format_names
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.queries.stacks import stack_objects
 from manager.routes.listing import service_routes
-from manager.routes.traffic_history import KEPT, STEP, TrafficHistory, jump_share
+from manager.routes.traffic_history import KEPT
+from manager.specs import revisions
 from manager.store.view import View
-from manager.verdicts import progress
+from manager.verdicts import late_failures, outside_causes, progress
+from manager.verdicts.late_failures import ErrorJump
 from manager.verdicts.progress import ProgressState
 
 SLOW = dt.timedelta(minutes=10)  # as long as `stack deploy` waits
+_HAS_FAILED = "has failed since its release"
 
 
 def deployment_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     view, now = snapshot.view, snapshot.now
-    stacks = {one.stack for one in view.all(Deployment) if one.state != SUCCEEDED}
+    stacks = {past.stack for past in view.all(Deployment) if past.verdict is not VerdictState.READY}
     for stack in sorted(stacks):
-        found = history.list_deployments(view, stack)
-        latest = found[0]
+        deployments = history.list_deployments(view, stack)
+        latest = deployments[0]
         is_recent = latest.state == RUNNING and now - latest.created_at < SLOW
         if latest.state != SUCCEEDED and not is_recent:
-            yield from _problems(view, latest, history.last_successful(found), now)
+            yield from _problems(view, deployments, now)
+        is_unverified = latest.verdict is VerdictState.UNVERIFIED  # it gets no mark in the history
+        if is_unverified and (failure := late_failures.find_failure(view, latest, now)):
+            yield _bad_release(deployments, _HAS_FAILED, [failure.text], failure.task.updated_at)
 
 
-def _problems(
-    view: View, latest: Deployment, good: Deployment | None, now: dt.datetime
-) -> Iterator[Problem]:
+def _problems(view: View, deployments: Sequence[Deployment], now: dt.datetime) -> Iterator[Problem]:
+    latest = deployments[0]
     has_ended = latest.state != RUNNING
     steps = [
         (one, progress.evaluate_deploy_step(view, one, now, has_ended=has_ended))
@@ -69,18 +75,19 @@ def _problems(
     elif latest.state != RUNNING and not held:
         return
     if latest.failed_at is not None:
-        yield _bad_release(
-            latest, good, "has failed since its release", [latest.error], latest.failed_at
-        )
+        yield _bad_release(deployments, _HAS_FAILED, [latest.error], latest.failed_at)
         return
     again = "deploy again, adding the same -f options as before: " + command(
         "stack", "deploy", latest.stack
     )
-    back = [_way_back(good)] if good else []
+    is_undone = latest.state == FAILED and _has_undone_itself(view, latest)
+    back = [] if is_undone else _ways_back(deployments)
     reasons = [latest.error or format_names(left), held and f"not deployed: {format_names(held)}"]
     state = {RUNNING: "has not ended", FAILED: "has failed"}.get(latest.state, "was overtaken")
+    if is_undone:
+        state += ", and its services were rolled back"
     yield Problem(
-        severity="error" if latest.state == FAILED else "warning",
+        severity="error" if latest.state == FAILED and not is_undone else "warning",
         kind="stack",
         id=latest.id,
         name=latest.stack,
@@ -89,6 +96,23 @@ def _problems(
         reasons=tuple(text for text in reasons if isinstance(text, str) and text),
         remedy=join_remedies(OR, [*back, "correct the cause, and " + again]),
     )
+
+
+def _has_undone_itself(view: View, release: Deployment) -> bool:
+    """Whether each service that `release` has updated runs its earlier spec again."""
+    updated = [
+        step
+        for step in release.steps
+        if step.is_changed and not step.is_pending and not step.is_one_time
+    ]
+    return bool(updated) and all(_runs_earlier_spec(view, step) for step in updated)
+
+
+def _runs_earlier_spec(view: View, step: DeploymentStep) -> bool:
+    service = view.get(Service, step.service_id)
+    if service is None or revisions.since_last_change(service)[0].cause != revisions.FAILED_UPDATE:
+        return False
+    return progress.evaluate_service(view, service, None).is_ready
 
 
 def release_error_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
@@ -105,50 +129,49 @@ def release_error_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         release = deployments[0]
         if release.state != SUCCEEDED or release.finished_at is None or len(deployments) == 1:
             continue
-        routes = [
-            route.name
-            for service in stack_objects(view, stack, Service)
-            for route in service_routes(service)
-            if route.check != CHECK_OFF
-        ]
-        jumps = [
-            jump
-            for route in routes
-            if (jump := _error_jump(traffic, route, release.created_at, release.finished_at, now))
-        ]
-        if jumps:
-            good = history.last_successful(deployments)
+        jumps: dict[str, ErrorJump] = {}
+        for service in stack_objects(view, stack, Service):
+            names = [route.name for route in service_routes(service) if route.check != CHECK_OFF]
+            troubles = outside_causes.find(view, release, service, now) if names else []
+            for name in names:
+                if jump := late_failures.find_error_jump(traffic, name, release, troubles, now):
+                    jumps[name] = jump
+        if lasting := {name: jump for name, jump in jumps.items() if jump.is_lasting}:
             what = "is followed by a jump in errors"
-            yield _bad_release(release, good, what, jumps[:REASONS_MAX], release.finished_at)
+            yield _bad_release(deployments, what, _describe_jumps(lasting), release.finished_at)
+        elif jumps:
+            yield Problem(
+                severity="warning",
+                kind="stack",
+                id=release.id,
+                name=stack,
+                text=f"deployment {release.number} is followed by some errors",
+                since=min(jump.after.at for jump in jumps.values()),
+                reasons=_describe_jumps(jumps),
+                remedy="see which requests fail: " + command("service", "logs", PROXY),
+            )
 
 
-def _error_jump(
-    traffic: TrafficHistory, route: str, began: dt.datetime, ended: dt.datetime, now: dt.datetime
-) -> str:
-    """Describe the errors that have begun while a release was watched, and still last; or ""."""
-    before = traffic.total(route, began - WATCH, began - STEP)
-    share = jump_share(before)
-    after = traffic.persistent_errors(route, ended, now, share)
-    watched_until = min(now, ended + WATCH)
-    if after is None or not traffic.persistent_errors(route, ended, watched_until, share):
-        return ""
-    text = f"{after.errors} of {after.requests} recent requests for {route} got a 5xx status"
-    if not before.requests:
-        return f"{text}; none were counted before the deployment"
-    return f"{text}, against {before.errors} of {before.requests} before the deployment"
+def _describe_jumps(jumps: Mapping[str, ErrorJump]) -> tuple[str, ...]:
+    texts = []
+    for route, (before, after, _) in islice(jumps.items(), REASONS_MAX):
+        text = f"{after.errors} of {after.requests} recent requests for {route} got a 5xx status"
+        if before.requests:
+            text += f", against {before.errors} of {before.requests} before the deployment"
+        else:
+            text += "; none were counted before the deployment"
+        texts.append(text)
+    return tuple(texts)
 
 
 def _bad_release(
-    release: Deployment,
-    good: Deployment | None,
-    what: str,
-    reasons: Sequence[str],
-    since: dt.datetime,
+    deployments: Sequence[Deployment], what: str, reasons: Sequence[str], since: dt.datetime
 ) -> Problem:
+    release = deployments[0]
     name = f"deployment {release.number}"
     if author := contents.unpack(release).author or release.by:
         name += f" by {author}"
-    remedy = "correct the cause, and deploy again: " + command("stack", "deploy", release.stack)
+    again = "correct the cause, and deploy again: " + command("stack", "deploy", release.stack)
     return Problem(
         severity="error",
         kind="stack",
@@ -157,13 +180,22 @@ def _bad_release(
         text=f"{name} {what}",
         since=since,
         reasons=tuple(reasons),
-        remedy=_way_back(good) if good else remedy,
+        remedy=next(iter(_ways_back(deployments)), again),
         reason_code=Reason.BAD_RELEASE.value,
     )
 
 
-def _way_back(good: Deployment) -> Remedy:
-    return f"go back to deployment {good.number}: " + command("stack", "rollback", good.stack)
+def _ways_back(deployments: Sequence[Deployment]) -> list[Remedy]:
+    """Return the rollback, if there is one. It names its target if it skips a suspected release."""
+    target = history.last_successful(deployments)
+    good = history.last_unsuspected(deployments)
+    if target is None or good is None:
+        return []
+    way = f"go back to deployment {good.number}"
+    if good is target:
+        return [f"{way}: " + command("stack", "rollback", good.stack)]
+    rollback = command("stack", "rollback", "--to", good.number, good.stack)
+    return [f"{way}, because {target.number} has failed after its release, too: " + rollback]
 
 
 def file_conflict_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:

@@ -90,18 +90,25 @@ class TrafficHistory:
             self._verified[route] = self._read_at
 
     def persistent_errors(
-        self, route: str, since: dt.datetime, now: dt.datetime, share: float = SHARE_MIN
+        self,
+        route: str,
+        since: dt.datetime,
+        now: dt.datetime,
+        share: float = SHARE_MIN,
+        *,
+        errors_min: int = ERRORS_MIN,
+        steps_min: int = STEPS_MIN,
     ) -> TrafficSample | None:
         """Return the sums from the first bad step after `since` on, if the errors last at `now`."""
         since = max(since, now - WINDOW, self._verified.get(route, since))
         steps = [step for step in self.samples.get(route, ()) if since < step.at <= now]
         bad = [step.at for step in steps if step.errors >= share * step.requests]
-        if len(bad) < STEPS_MIN or now - (bad[-1] + STEP) > RECENT:
+        if len(bad) < steps_min or now - (bad[-1] + STEP) > RECENT:
             return None
-        if sum(step.requests for step in steps if step.at > bad[-1]) >= ERRORS_MIN / share:
+        if sum(step.requests for step in steps if step.at > bad[-1]) >= errors_min / share:
             return None  # a busy route shows its recovery sooner
         total = self.total(route, bad[0], now)
-        return total if total.errors >= max(ERRORS_MIN, share * total.requests) else None
+        return total if total.errors >= max(errors_min, share * total.requests) else None
 
     def total(self, route: str, start: dt.datetime, end: dt.datetime) -> TrafficSample:
         """Return the sums of the steps that have begun from `start` to `end`."""

@@ -23,9 +23,10 @@ from common.model.task import (
 from common.readiness_verdict import Verdict, VerdictState
 from manager.allocator.allocator import Allocator
 from manager.deployments.deployer import Deployer
-from manager.deployments.late_failures import ReleaseWatcher
+from manager.deployments.release_watcher import ReleaseWatcher
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.deployment_problems import deployment_problems
+from manager.history.incident_detector import IncidentDetector
 from manager.orchestrator.garbage_collector import GarbageCollector
 from tests.support import build
 from tests.support.fakes.fake_agents import FakeAgents, Leader, image_of, running, until
@@ -73,6 +74,7 @@ class Cluster(World):
     def __init__(self):
         super().__init__(memory_store())
         self.agents, self.deployments = Agents(self.store), self.api.deployments
+        incident_ids = IdGenerator(random.Random(3))
         self.leader = Leader(
             self.store,
             IdGenerator(random.Random(2)),
@@ -80,6 +82,7 @@ class Cluster(World):
                 Allocator(),
                 Deployer(self.deployments, NoRoutes()),
                 ReleaseWatcher(),
+                IncidentDetector(incident_ids, None),
                 GarbageCollector(),
             ],
         )

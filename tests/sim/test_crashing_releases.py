@@ -11,6 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.deployment import Deployment
+from common.model.extension_labels import DEPENDS_ON
+from common.model.node import Node, NodeState
 from common.model.service import UpdateConfig
 from common.model.stack import StackSpec
 from common.model.task import RestartPolicy, Task, TaskState
@@ -24,10 +26,11 @@ from manager.dispatcher import status_updates
 from manager.routes.listing import all_routes
 from manager.routes.readings import read_routes
 from manager.routes.traffic_history import STEP
+from manager.verdicts.late_failures import WATCH
 from manager.verdicts.progress import evaluate_deploy_step
 from tests.sim.deployment_cluster import cluster
 from tests.support import build
-from tests.support.fakes.fake_agents import image_of
+from tests.support.fakes.fake_agents import image_of, until
 from tests.support.fakes.idle_monitor import idle_monitor
 from tests.support.fakes.memory_proposer import LoopClock
 
@@ -98,6 +101,13 @@ class Site:
     async def change_leader(self):
         await self.cluster.leader.kill()
         self.cluster.leader.start()
+
+    async def crash(self, name):
+        [task] = self.cluster.tasks(name)
+        await self.cluster.put(replace(task, status=replace(task.status, state=TaskState.FAILED)))
+
+    def states(self):
+        return [past.state for past in history.list_deployments(self.cluster.store.view(), "s")]
 
     def problems(self):
         snapshot = ClusterSnapshot(self.cluster.store.view(), LoopClock().now())
@@ -288,16 +298,107 @@ async def test_crashes_after_the_end_mark_the_release_and_alert(site, restart, h
     assert (await site.cluster.roll_back()).rollback_to == 1
 
 
-async def test_a_release_that_failed_later_is_no_way_back_and_its_image_is_spare(site):
+async def test_a_rollback_skips_a_release_that_failed_later_only_when_it_is_told_to(site):
     digests = [f"sha256:{number:064}" for number in range(3)]
     for number, digest in enumerate(digests):
-        await site.deploy(f"1@{digest}", Program(ends_s=30 if number == 1 else FOREVER))
+        await site.deploy(f"1@{digest}", Program(ends_s=30 if number else FOREVER))
         await asyncio.sleep(200)
-        if number == 1:
-            assert history.old_release_images(site.cluster.store.view(), digests[:2]) == []
-    assert (await site.cluster.deployments.history("s")).rollback_to == 1
-    await site.deploy(f"1@{digests[2]}", replicas=2)
-    assert digests[1] in history.old_release_images(site.cluster.store.view(), digests)
+    assert (await site.cluster.deployments.history("s")).rollback_to == 2
+    assert history.old_release_images(site.cluster.store.view(), digests) == []
+    [problem] = site.problems()
+    assert problem.remedy == (
+        "go back to deployment 1, because 2 has failed after its release, too: "
+        "shoal stack rollback --to 1 s"
+    )
+    await site.cluster.roll_back(to=1)
+    await asyncio.sleep(200)
+    assert site.problems() == []
+
+
+async def test_the_release_before_many_that_failed_later_is_kept(site):
+    await site.deploy(1)
+    for version in range(2, history.KEPT + 4):
+        await site.deploy(version, Program(ends_s=10))
+        await asyncio.sleep(60)
+    [problem] = site.problems()
+    assert problem.remedy.endswith("--to 1 s")
+
+
+@pytest.mark.parametrize("pause_s", [0, 900])
+async def test_a_pause_of_the_database_does_not_change_the_way_back(site, pause_s):
+    """A paused database leaves no incident."""
+    await site.deploy(1)
+    await site.deploy(2, Program(ends_s=10, times=4))
+    await asyncio.sleep(70 + pause_s)
+    assert site.states() == ["succeeded" if pause_s else "failed", "succeeded"]
+    await site.deploy(3, Program(ends_s=1), goes_back=True)
+    await asyncio.sleep(60)
+    assert site.cluster.serving("jobs") == ["jobs:2"]
+
+
+@pytest.mark.parametrize("has_new_leader", [False, True])
+async def test_a_release_that_runs_well_again_is_no_longer_blamed(site, has_new_leader):
+    await site.deploy(1)
+    good = await site.deploy(2, Program(ends_s=10, times=4))
+    await asyncio.sleep(70)
+    assert site.states()[0] == "failed"
+    if has_new_leader:
+        await site.change_leader()
+    await asyncio.sleep(90)
+    assert await site.cluster.ended(2) == good
+    assert site.problems() == []
+
+
+async def test_a_release_that_keeps_crashing_stays_blamed(site):
+    await site.deploy(1, Program(ends_s=100))
+    await asyncio.sleep(330)
+    for _ in range(100):
+        assert site.states() == ["failed"]
+        await asyncio.sleep(13)
+
+
+async def test_an_unverified_release_is_blamed_and_keeps_its_doubt(site):
+    await site.deploy(1)
+    site.programs["db:1"] = Program(ends_s=12, boots_s=12)
+    await site.crash("db")
+    await asyncio.sleep(100)
+    assert (await site.deploy(2, Program(ends_s=100))).verdict == "unverified"
+    await asyncio.sleep(330)
+    assert [problem.text for problem in site.problems()] == [
+        "deployment 2 by Ann has failed since its release"
+    ]
+    assert (await site.cluster.ended(2)).verdict == "unverified"
+
+
+@pytest.mark.parametrize("is_dependency", [True, False])
+@pytest.mark.parametrize("is_bad", [False, True])
+async def test_only_crashes_that_no_dependency_explains_count(site, is_dependency, is_bad):
+    labels = {DEPENDS_ON: "db:started"} if is_dependency else {}
+    await site.deploy(1, labels=labels)
+    await site.deploy(2, Program(ends_s=10, times=FOREVER if is_bad else 4), labels=labels)
+    site.cluster.agents.fails["db:1"] = TaskState.FAILED
+    await site.crash("db")
+    await asyncio.sleep(70)
+    assert site.states()[0] == ("succeeded" if is_dependency else "failed")
+    assert not (is_dependency and site.problems())
+    del site.cluster.agents.fails["db:1"]
+    await asyncio.sleep(200)
+    assert site.states()[0] == ("failed" if is_bad else "succeeded")
+
+
+@pytest.mark.parametrize(("after_s", "state"), [(1, "succeeded"), (200, "failed")])
+async def test_a_cause_that_is_found_late_counts_if_it_began_in_time(site, after_s, state):
+    await site.deploy(1, Program(ends_s=10))
+    await until(site.cluster.store, lambda _: site.states() == ["failed"])
+    await asyncio.sleep(after_s)
+    view = site.cluster.store.view()
+    node = view.get(Node, next(t.node_id for t in view.all(Task) if image_of(t) == "jobs:1"))
+    now = LoopClock().now()
+    # A node is found to be down some heartbeats after its last one.
+    down = replace(node.status, state=NodeState.DOWN, down_since=now, awaited_until=now + WATCH)
+    await site.cluster.put(replace(node, status=down))
+    await asyncio.sleep(1)
+    assert site.states() == [state]
 
 
 async def test_after_a_rollback_that_failed_later_the_next_goes_further_back(site):
@@ -317,6 +418,27 @@ async def test_few_or_late_crashes_leave_a_release_good(site, program):
     assert [past.state for past in site.cluster.store.view().all(Deployment)] == ["succeeded"]
 
 
+class Visitors:
+    def __init__(self, site):
+        self._store = site.cluster.store
+        self._monitor = idle_monitor()
+        self._counts = Counter()
+
+    async def serve(self, seconds, percent):
+        """Send 100 requests in each step, and return the problems of the release afterwards."""
+        [route] = all_routes(self._store.view())
+        for _ in range(seconds // STEP.seconds):
+            await asyncio.sleep(STEP.seconds)
+            self._counts.update(requests=100, errors=percent)
+            counters = [RouteTraffic(route=route.name, latency_s=0, **self._counts)]
+            self._monitor.traffic.record({"n1": counters}, {route.name}, LoopClock().now())
+        view = self._store.view()
+        readings = read_routes(self._monitor, view, [])
+        return list(
+            release_error_problems(ClusterSnapshot(view, LoopClock().now(), routes=readings))
+        )
+
+
 @pytest.mark.parametrize(
     ("before", "after", "delay_s", "is_jump"),
     [
@@ -330,20 +452,7 @@ async def test_few_or_late_crashes_leave_a_release_good(site, program):
 async def test_a_jump_in_errors_names_the_release(site, before, after, delay_s, is_jump):
     labels = {"shoal.route": "shop.test:80"}
     await site.deploy(1, labels=labels)
-    [route] = all_routes(site.cluster.store.view())
-    monitor = idle_monitor()
-    counts = Counter()
-
-    async def serve(seconds, percent):
-        for _ in range(seconds // STEP.seconds):
-            await asyncio.sleep(STEP.seconds)
-            counts.update(requests=100, errors=percent)
-            counters = [RouteTraffic(route=route.name, latency_s=0, **counts)]
-            monitor.traffic.record({"n1": counters}, {route.name}, LoopClock().now())
-        view = site.cluster.store.view()
-        snapshot = ClusterSnapshot(view, LoopClock().now(), routes=read_routes(monitor, view, []))
-        return list(release_error_problems(snapshot))
-
+    serve = Visitors(site).serve
     await serve(300, before)
     await site.deploy(2, labels=labels)
     assert await serve(delay_s, before) == []
@@ -353,3 +462,46 @@ async def test_a_jump_in_errors_names_the_release(site, before, after, delay_s, 
         assert problems == [(text, "go back to deployment 1: shoal stack rollback s")] * is_jump
     assert await serve(60, before) == []
     assert (await site.cluster.ended(2)).state == "succeeded"
+
+
+async def release_with_visitors(site, **labels):
+    labels["shoal.route"] = "shop.test:80"
+    await site.deploy(1, labels=labels)
+    visitors = Visitors(site)
+    await visitors.serve(100, 0)
+    await site.deploy(2, labels=labels)
+    return visitors.serve
+
+
+async def test_the_first_errors_after_a_release_are_a_warning_without_a_rollback(site):
+    serve = await release_with_visitors(site)
+    assert await serve(20, 1) == []
+    [problem] = await serve(10, 30)
+    assert (problem.severity, problem.text) == (
+        "warning",
+        "deployment 2 is followed by some errors",
+    )
+    assert "rollback" not in problem.remedy
+    assert await serve(20, 0) == []
+
+
+@pytest.mark.parametrize("is_bad", [False, True])
+async def test_errors_while_the_database_is_down_are_not_the_releases(site, is_bad):
+    serve = await release_with_visitors(site, **{DEPENDS_ON: "db:started"})
+    site.cluster.agents.fails["db:1"] = TaskState.FAILED
+    await site.crash("db")
+    assert await serve(90, 50) == []
+    del site.cluster.agents.fails["db:1"]
+    assert await serve(20, 50) == []
+    problems = await serve(90, 50 * is_bad)
+    assert [problem.severity for problem in problems] == ["error"] * is_bad
+
+
+async def test_no_rollback_is_advised_after_the_service_has_gone_back_by_itself(site):
+    update = UpdateConfig(failure_action="rollback")
+    await site.deploy(1, update=update)
+    await site.deploy(2, Program(ends_s=1), update=update)
+    await asyncio.sleep(60)
+    [problem] = site.problems()
+    assert problem.severity == "warning"
+    assert problem.remedy.startswith("correct the cause")

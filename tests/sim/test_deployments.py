@@ -395,7 +395,7 @@ async def test_a_new_secret_does_not_hide_an_update_that_was_rolled_back(cluster
     await cluster.api.secrets.rotate("s_key", SecretSpec(data=b"rotated"))
     await asyncio.sleep(60)
     assert cluster.secrets_in_use() == [b"rotated"]
-    assert cluster.problems() == ["deployment 2 has failed"]
+    assert cluster.problems() == ["deployment 2 has failed, and its services were rolled back"]
 
 
 async def test_a_held_service_cannot_reach_the_network_of_another_stack(cluster):
