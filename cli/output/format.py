@@ -229,10 +229,25 @@ def show_object(item: Any, output: str) -> None:
     from common.docker.go_template import BadTemplate, Template
 
     try:
-        template = Template(output.replace("\\t", "\t").replace("\\n", "\n"))
+        template = Template(_unescaped(output))
         _show_rendered(template.render(TemplateObject(item)), output)
     except BadTemplate as error:
         raise click.BadParameter(str(error), param_hint="--format") from error
+
+
+def check_object_format(output: str, fields: Sequence[str]) -> None:
+    """Raise BadParameter if `show_object` would fail for any object with these `fields`."""
+    from cli.output.template_row import check_fields
+    from common.docker.go_template import BadTemplate, Template
+
+    try:
+        check_fields(Template(_unescaped(output)), fields)
+    except BadTemplate as error:
+        raise click.BadParameter(str(error), param_hint="--format") from error
+
+
+def _unescaped(output: str) -> str:
+    return output.replace("\\t", "\t").replace("\\n", "\n")
 
 
 def _show_rendered(text: str, template: str) -> None:

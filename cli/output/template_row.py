@@ -1,10 +1,11 @@
 """Provides the values of an object, or of a list's row, to the templates of `--format`."""
 
-from collections.abc import Mapping
+import contextlib
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from cli.output.timestamps import format_timestamp
-from common.docker.go_template import BadTemplate, TemplateFields
+from common.docker.go_template import BadTemplate, Template, TemplateFields
 
 
 class _Struct(dict[str, Any]):
@@ -35,6 +36,27 @@ class TemplateObject(TemplateFields):
 
     def __missing__(self, name: str) -> Any:
         return self.get("Id") if name == "ID" else None
+
+
+class _FieldProbe(TemplateFields):
+    """Stands in for an object whose values are not known yet, and notes unknown fields."""
+
+    def __init__(self, fields: Sequence[str]) -> None:
+        super().__init__(dict.fromkeys(fields))
+        self.unknown: list[str] = []
+
+    def __missing__(self, name: str) -> Any:
+        self.unknown.append(name)
+
+
+def check_fields(template: Template, fields: Sequence[str]) -> None:
+    """Raise BadTemplate if `template` reads another field of its object than these."""
+    probe = _FieldProbe(fields)
+    with contextlib.suppress(BadTemplate):  # it may work with the real values
+        template.render(probe)
+    if probe.unknown:
+        known = ", ".join(f".{name}" for name in fields)
+        raise BadTemplate(f"there is no field .{probe.unknown[0]}; there are {known}")
 
 
 class TemplateRow(TemplateFields):

@@ -10,6 +10,7 @@ from cli.client.errors import ApiError, CliError
 from cli.commands.stacks import compose_options
 from cli.commands.stacks.stack_deployments import (
     WaitOptions,
+    check_result_format,
     follow_deployment,
     git_commit_summary,
     git_user_name,
@@ -122,6 +123,7 @@ def deploy(
 
     waiting = WaitOptions(**{field: options.pop(field) for field in WaitOptions._fields})
     if output != "text":
+        check_result_format(output)
         waiting = waiting._replace(as_json=True)
     loaded = load_stack(
         client,

@@ -106,6 +106,11 @@ def _git(directory: Path, *words: str) -> str | None:
     return None
 
 
+def check_result_format(style: str) -> None:
+    """Raise BadParameter if `style` cannot show the result of `follow_deployment`."""
+    fmt.check_object_format(style, ("Name", "Parts", "Services", "Error", "Deployment"))
+
+
 def follow_deployment(
     client: Client, stack: str, started: DeploymentStarted, how: WaitOptions, style: str = "json"
 ) -> None:

@@ -114,6 +114,35 @@ def test_the_printed_number_names_the_images_whatever_has_followed(team, state):
     assert images(team)["proxy"] == f"nginx:2{OTHER}"
 
 
+@pytest.mark.parametrize(
+    ("template", "said"),
+    [
+        ("{{.Name", "is not closed"),
+        ("{{lowr(.Name)}}", "function lowr is not known"),
+        ("{{.Deploymnt.Number}}", "there is no field .Deploymnt; there are .Name, "),
+    ],
+)
+def test_a_bad_template_for_the_number_deploys_nothing(team, template, said):
+    before = images(team)
+    assert said in team.run(f"{PROMOTE} --format {template}", fails=True)
+    assert images(team) == before
+
+
+def test_a_template_may_need_the_values_of_the_result(team):
+    template = "{{.Name}}:{{.Error}}:{{len(.Parts)|lt(0)}}:{{len(.Services)}}"
+    assert team.run(f"{PROMOTE} --format {template}").splitlines()[-1] == "s::true:0"
+
+
+@pytest.mark.parametrize("when", ["changed", "require"])
+def test_an_image_without_a_digest_is_promoted_by_its_name_unless_one_is_required(team, when):
+    write(team, "staging", {".env": "TAG=3\nAPI=one"})
+    team.run("stack deploy --overwrite-env staging")
+    write(team, "ci", {})
+    said = team.run(f"{PROMOTE} --resolve-image {when}", resolves=True, fails=when == "require")
+    assert "staging_proxy runs nginx:3 without a digest" in said
+    assert images(team)["proxy"] == (f"nginx:1{OLD}" if when == "require" else "nginx:3")
+
+
 @pytest.mark.parametrize("source", ["staging@", "staging@0", "staging@x", "@1", "staging@1@1"])
 def test_a_lost_number_does_not_mean_the_last_deployment(team, source):
     assert "such as staging@7" in team.run(f"stack deploy --images-from {source} s", fails=True)
