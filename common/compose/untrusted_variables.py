@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Iterator
 from common.compose.env_files import EnvLine
 from common.compose.error_collector import Keys, format_key_path
 from common.compose.interpolation import substitute, variable_names
-from common.compose.project import Project
+from common.compose.project import Project, active_services
 from common.compose.variable_usage import (
     SETTINGS,
     line_references,
@@ -32,6 +32,7 @@ _LOCAL_KEYS = (
     "volumes",
 )  # fmt: skip
 _TAG = re.compile(r":(?![-?+])[^/]*\Z")
+_NAMED_VOLUME = re.compile(r"[A-Za-z0-9][\w.-]+:")
 _FIXED_NAME = re.compile(r"[^$=]*=")
 
 
@@ -64,7 +65,11 @@ def unsafe_uses(project: Project, *, is_admin: bool) -> dict[str, str]:
     uses = dict.fromkeys((*SETTINGS, "COMPOSE_ENV_FILES", "HOME"), "the choice of files")
     if is_admin:
         uses |= dict.fromkeys(passed_names(project, "args"), "build.args")
+    elif not _profiles_read_more(project):
+        del uses["COMPOSE_PROFILES"]
     for keys, text in project.origins:
+        if not is_admin and _is_default(project, text, sources):
+            continue
         names = _deciding_names(project, keys, text, is_admin=is_admin)
         uses |= dict.fromkeys(names, format_key_path(keys))
     found = {sources[name]: f"is part of {uses[name]}" for name in sorted(sources) if name in uses}
@@ -85,6 +90,8 @@ def _deciding_names(project: Project, keys: Keys, text: str, *, is_admin: bool) 
             is_unsafe = is_admin or (is_item and _passes_shell_value(project, text))
         case ("services", _, "env_file", *_):
             is_unsafe = _names_read_file(project, text)
+        case ("services", _, "volumes", int()) if not is_admin:
+            is_unsafe = not all(map(_is_volume, _filled(project, text)))
         case ("services", _, "image"):
             return variable_names(_TAG.sub("", text)) if is_admin else set()
         case ("services", _, "build", "target"):
@@ -98,6 +105,52 @@ def _deciding_names(project: Project, keys: Keys, text: str, *, is_admin: bool) 
         case _:  # an anchor counts where it is used
             is_unsafe = keys[0] == "x-shoal" or not str(keys[0]).startswith("x-")
     return variable_names(text) if is_unsafe else set()
+
+
+def _is_default(project: Project, text: str, chosen: Collection[str]) -> bool:
+    """Whether `text` is what the compose file would have without the variables `chosen`."""
+    names = variable_names(text).intersection(chosen)
+    for values in (project.environment, *project.included.values()) if names else ():
+        # An empty value can widen a path, as in ./${DIRECTORY}.
+        if not all(map(values.get, names)):
+            return False
+        others = {name: value for name, value in values.items() if name not in names}
+        try:
+            if substitute(text, others) != substitute(text, values):
+                return False
+        except Invalid:
+            return False
+    return True
+
+
+def _profiles_read_more(project: Project) -> bool:
+    """Whether COMPOSE_PROFILES adds a service that reads files which no other service reads.
+
+    Its variables do not count: the stack stores those of all profiles.
+    """
+
+    def reads(profiles: Iterable[str]) -> set[str]:
+        services = active_services(project, profiles).values()
+        return {read for service in services for read in _local_reads(project, service)}
+
+    return not reads(project.profiles) <= reads(())
+
+
+def _local_reads(project: Project, service: object) -> Iterator[str]:
+    """Yield a text for each entry of `service` that may name something on this computer."""
+    for key, value in service.items() if isinstance(service, dict) else ():
+        if key not in _LOCAL_KEYS or key == "profiles":
+            continue
+        for item in value if isinstance(value, list) else [value]:
+            if not (key == "volumes" and _is_volume(item)):
+                yield f"{key} {item!r}"
+
+
+def _is_volume(mount: object) -> bool:
+    """Whether an item of `volumes` has no path as its source."""
+    if isinstance(mount, dict):
+        return mount.get("type") in ("volume", "tmpfs")
+    return isinstance(mount, str) and bool(_NAMED_VOLUME.match(mount))
 
 
 def _passes_shell_value(project: Project, item: str) -> bool:

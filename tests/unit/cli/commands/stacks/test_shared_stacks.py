@@ -140,7 +140,8 @@ def test_a_copy_keeps_its_mark(team):
         ("secrets: [k]", "secrets: {k: {file: '${A:-a}'}}", "A=live.env", "secrets.k.file"),
         ("secrets: [k]", "secrets: {k: {environment: '${A}'}}", "A=SHOAL_KEY", "k.environment"),
         ("build: '${A:-.}'", "", "A=..", "build"),
-        ("", "", "COMPOSE_PROFILES=all", "the choice of files"),
+        ("volumes: ['${A:-data}:/a:ro']", "volumes: {data: }", "A=./live.env", "volumes[0]"),
+        ("volumes: ['./${A}:/a:ro']", "", "A=", "volumes[0]"),
     ],
 )
 def test_a_value_does_not_choose_what_another_role_reads(team, keys, rest, text, use):
@@ -148,6 +149,63 @@ def test_a_value_does_not_choose_what_another_role_reads(team, keys, rest, text,
     team.run("stack deploy --overwrite-env s")
     be(team, "ci", {"compose.yaml": COMPOSE % keys + rest, "live.env": f"LIVE={KEY}"})
     assert use in refusal(team)
+
+
+PROFILES = """
+services:
+  web: {image: web, env_file: .env, volumes: ['./conf:/conf:ro']}
+  tool: {image: web, profiles: [tools], %s}
+  debug: {image: web, profiles: [debug], env_file: live.env}
+volumes: {data: }
+secrets: {key: {file: live.env}, shell: {environment: SHOAL_KEY}}
+"""
+
+
+def copy_to_preview(team, compose, variables):
+    """Let CI deploy the stack s, and return the command with which a preview copies from it."""
+    files = {"compose.yaml": compose, "conf": "a", "live.env": "LIVE=of-ci", "Dockerfile": ""}
+    be(team, "ci", files | {".env": f"A=1\n{variables}", "compose.yaml": PLAIN})
+    team.run("stack deploy --overwrite-env s")
+    be(team, "pr", files | {"live.env": f"LIVE={KEY}"})
+    return "stack deploy --env-from s pr-1"
+
+
+@pytest.mark.parametrize(
+    "keys",
+    ["", "env_file: .env", "volumes: ['./conf:/conf:ro', 'data:/data']", "environment: [A]"],
+)
+def test_a_copied_profile_that_reads_no_further_file_needs_no_approval(team, keys):
+    team.run(copy_to_preview(team, PROFILES % keys, "COMPOSE_PROFILES=tools"), env=SHELL)
+    assert team.store.view().find(Service, name="pr-1_tool")
+    team.run("stack deploy pr-1", env=SHELL)
+
+
+@pytest.mark.parametrize(
+    ("profiles", "keys"),
+    [
+        ("tools,debug", ""),
+        ("*", ""),
+        ("tools", "volumes: ['./live.env:/conf:ro']"),
+        ("tools", "volumes: [{type: bind, source: ., target: /conf}]"),
+        ("tools", "secrets: [key]"),
+        ("tools", "secrets: [shell]"),
+        ("tools", "label_file: live.env"),
+        ("tools", "extends: debug"),
+        ("tools", "build: {context: ., args: [SHOAL_KEY]}"),
+    ],
+)
+def test_a_copied_profile_adds_nothing_of_this_computer(team, profiles, keys):
+    line = copy_to_preview(team, PROFILES % keys, f"COMPOSE_PROFILES={profiles}")
+    assert "COMPOSE_PROFILES is part of the choice of files" in refusal(team, line)
+
+
+@pytest.mark.parametrize(
+    ("mount", "variables"),
+    [("${CONF:-./conf}:/conf:ro", "CONF=./conf"), ("data:${TARGET}", "TARGET=/data")],
+)
+def test_a_copied_path_that_chooses_no_file_needs_no_approval(team, mount, variables):
+    compose = COMPOSE % f"volumes: ['{mount}']" + "volumes: {data: }"
+    team.run(copy_to_preview(team, compose, variables), env=SHELL)
 
 
 def test_settings_of_another_role_need_no_approval(team):
