@@ -2,7 +2,8 @@
 
 A volume with a fixed `name:` has that name in staging and in each preview. Managers cannot compare
 the files, but both stacks then have a service of the same name that writes to it. Stacks from
-different files may share a name, and a stack that already uses the volume goes on.
+different files may share a name, and a stack that already uses the volume goes on. A namesake with
+another program, and with the volume at another path, shows a different file.
 """
 
 from collections.abc import Iterator
@@ -10,14 +11,16 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from common.docker.image_reference import is_shared_image
 from common.errors import Conflict
 from common.model.caller_context import non_admin_caller
 from common.model.deployment import RUNNING, Deployment
-from common.model.extension_labels import STACK
+from common.model.extension_labels import SOURCES, STACK
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume import VolumeCopy, VolumeRecord
-from manager.queries import nodes
+from common.volumes.anonymous_volumes import clean
+from manager.queries import ephemeral_data, nodes
 from manager.queries.held_specs import held_specs
 from manager.specs import local_volumes
 from manager.specs.local_volumes import VolumeScope
@@ -65,11 +68,15 @@ def claim_volumes(tx: Tx, old: Service | None, new: Service) -> None:
 
 
 def check_inherits_nothing(view: View, service: Service) -> None:
-    """Raise Conflict if `service` would get a volume that another stack has used, even earlier."""
+    """Raise Conflict if `service` would get a volume that another stack has used, even earlier.
+
+    Another program is no sign of another file here, because a preview may try one.
+    """
     caller = non_admin_caller()
-    for foreign in foreign_volumes(view, service):
-        if caller is None or caller.can_access_stack(foreign.owner):
-            raise _refusal(consumers.service_stack(service.spec), foreign)
+    for name in _defined_volumes(service):
+        owner = _namesake_stack(view, service, name)
+        if owner and (caller is None or caller.can_access_stack(owner)):
+            raise _refusal(consumers.service_stack(service.spec), ForeignVolume(name, owner))
 
 
 def foreign_volumes(
@@ -132,6 +139,36 @@ def _defined_volumes(service: Service, only_slot: int | None = None) -> list[str
 
 
 def _earlier_user(view: View, service: Service, volume: str) -> str:
+    """Return `_namesake_stack`, unless that stack is evidently from another file."""
+    stack = _namesake_stack(view, service, volume)
+    namesakes = view.find(Service, name=f"{stack}_{_short_name(service)}") if stack else []
+    return "" if any(_are_unrelated(volume, service, other) for other in namesakes) else stack
+
+
+def _are_unrelated(volume: str, one: Service, other: Service) -> bool:
+    """Whether two services differ in more than the environments of one file do."""
+    images = [ephemeral_data.spec_image(each.spec.task_template) for each in (one, other)]
+    # A built image is named after its service, so its name says nothing.
+    if any(map(_is_built, (one, other))):
+        return False
+    ours, theirs = map(consumers.image_repo_and_digest, images)
+    if not ours.isdisjoint(theirs) or any(map(local_volumes.is_stateful, (one, other))):
+        return False
+    ours, theirs = (_targets(each, volume) for each in (one, other))
+    return bool(ours and theirs) and ours.isdisjoint(theirs)
+
+
+def _is_built(service: Service) -> bool:
+    image = ephemeral_data.spec_image(service.spec.task_template)
+    return SOURCES in service.spec.labels or is_shared_image(image)
+
+
+def _targets(service: Service, volume: str) -> set[str]:
+    slot = local_volumes.first_slot_mounting(service, volume) or 0
+    return {clean(mount.target) for mount in consumers.writable_mounts(service, volume, slot)}
+
+
+def _namesake_stack(view: View, service: Service, volume: str) -> str:
     """Return the stack whose namesake of `service` has had `volume` first, or ""."""
     stack, record = consumers.service_stack(service.spec), records.get(view, volume)
     labelled = (record.owner, *(copy.stack for copy in record.copies))
@@ -153,7 +190,8 @@ def _earlier_definer(view: View, service: Service, volume: str) -> str:
         if other_stack == stack or volume not in _defined_volumes(other):
             continue
         is_namesake = _short_name(other) == _short_name(service)
-        if not is_namesake and not consumers.duplicate_services(volume, service, [other]):
+        is_related = is_namesake and not _are_unrelated(volume, service, other)
+        if not is_related and not consumers.duplicate_services(volume, service, [other]):
             continue
         if not is_kept_out(view, other, volume) and not _has_used(view, stack, record, other_stack):
             return other_stack

@@ -8,7 +8,7 @@ from common.model.base import Annotations
 from common.model.extension_labels import STACK
 from common.model.mounts import Mount, VolumeOptions
 from common.model.stack import Stack, StackExpiry
-from common.model.task import ContainerSpec
+from common.model.task import ContainerSpec, TaskSpec
 from common.model.volume import VolumeRecord
 from manager.volume_operations.stack_ownership import owner_stack
 from manager.volume_rules import stack_boundaries
@@ -73,6 +73,44 @@ async def test_a_stack_that_has_shared_the_volume_comes_back(disks: Disks) -> No
     assert disks.where(second) == disks.where(first)
     with pytest.raises(Conflict, match="belongs to stack"):
         await start(disks, "pr_app", mount("pr"), "pr:1", labels={STACK: "pr"})
+
+
+async def start_namesake(disks: Disks, stack: str, image: str, target: str):
+    own = replace(mount(stack), target=target)
+    return await start(disks, f"{stack}_app", own, image, labels={STACK: stack})
+
+
+async def test_a_namesake_from_another_file_shares_the_volume(disks: Disks) -> None:
+    first = await start_namesake(disks, "shop", "shop:1", "/uploads")
+    await store_owner(disks)
+    second = await start_namesake(disks, "files", "sftp:1", "/home")
+    assert disks.where(second) == disks.where(first) != []
+    with pytest.raises(Conflict, match="belongs to stack files"):
+        await start_namesake(disks, "test", "sftp:2", "/home")
+    preview = replace(second.spec, name="pr_app", labels={STACK: "pr"})
+    container = ContainerSpec(image="other:1", mounts=(mount("pr"),))
+    preview = replace(preview, task_template=TaskSpec(container_spec=container))
+    view = disks.world.store.view()
+    with pytest.raises(Conflict, match="belongs to stack shop"):
+        stack_boundaries.check_inherits_nothing(view, replace(second, id="", spec=preview))
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "target"),
+    [
+        ("shop:1", "shop:2", "/moved"),
+        ("shop:1", "shop-staging:1", "/uploads/"),
+        ("shop:1", "shoal.invalid/test_app", "/moved"),
+        ("shoal.invalid/shop_app", "shop:1", "/moved"),
+        ("postgres:17", "bitnami/postgresql:17", "/bitnami"),
+    ],
+)
+async def test_a_namesake_that_may_be_from_the_same_file_is_refused(
+    disks: Disks, first: str, second: str, target: str
+) -> None:
+    await start_namesake(disks, "shop", first, "/uploads")
+    with pytest.raises(Conflict, match="belongs to stack shop"):
+        await start_namesake(disks, "test", second, target)
 
 
 @pytest.mark.parametrize("expires", [False, True])
