@@ -56,16 +56,29 @@ async def admit_service(spec: ServiceSpec) -> ServiceSpec:
 
 
 def admit_stack(view: View, specs: Iterable[ServiceSpec]) -> tuple[ServiceSpec, ...]:
-    """Admit services that arrive together, which shows those that share an image and a volume.
-
-    Their default order is stored. That of a single service is not: clients send back what they
-    read, so it would still start first once it has a volume.
-    """
+    """Admit services that arrive together, which shows those that share an image and a volume."""
     admitted = []
     for spec in specs:
         with prefix_service_errors(spec.name):
-            admitted.append(defaults.with_default_update_order(admit_spec(spec)))
+            admitted.append(_with_stored_order(view, admit_spec(spec)))
     return label_sibling_services(admitted)
+
+
+def _with_stored_order(view: View, spec: ServiceSpec) -> ServiceSpec:
+    """Leave a default order open, because the image may turn out to have a volume.
+
+    Where start-first is stored already, it stays, so that an unchanged file changes nothing.
+    """
+    filled = defaults.with_default_update_order(spec)
+    update, back = spec.update_config or UpdateConfig(), spec.rollback_config or UpdateConfig()
+    if filled is spec or update.order:
+        return filled
+    for deployed in view.find(Service, name=spec.name):
+        is_stored = defaults.update_rules(deployed.spec.update_config).start_first
+        if is_stored and not defaults.has_kept_volume(deployed):
+            return filled
+    # Docker's command would fill a missing config with stop-first.
+    return replace(spec, update_config=update, rollback_config=back)
 
 
 def admit_deployment(stack: Sequence[ServiceSpec]) -> tuple[ServiceSpec, ...]:

@@ -101,7 +101,7 @@ def _architectures(spec: ServiceSpec) -> set[str]:
 
 
 def _database_order_warnings(service: Service) -> list[str]:
-    spec = service.spec
+    spec = local_volumes.with_kept_volumes(service.spec, service)
     asks = any(update_order.requests_start_first(spec, rollback=back) for back in (False, True))
     if not asks or not (volume := update_order.database_volume(service)):
         return []
@@ -134,7 +134,7 @@ def _is_start_first_intended(view: View, service: Service) -> bool:
 
 def _gap_warnings(view: View, service: Service) -> list[str]:
     """Warn if a volume keeps a stack from replacing the only task of a site without a gap."""
-    spec = service.spec
+    spec = local_volumes.with_kept_volumes(service.spec, service)
     if (
         extension_labels.STACK not in spec.labels
         or defaults.replicas(spec) != 1
@@ -180,7 +180,7 @@ def _long_stop_warnings(view: View, service: Service) -> list[str]:
 
 def _tasks_stopped_first(view: View, service: Service) -> list[Task]:
     """Return the tasks that this update stops first, although they might start first."""
-    spec = service.spec
+    spec = local_volumes.with_kept_volumes(service.spec, service)
     if (
         spec.mode.name != "replicated"
         or not defaults.replicas(spec)

@@ -696,7 +696,7 @@ def _with_status(
 
 def _rules(service: Service) -> UpdateRules:
     rolling_back = _state(service) in _ROLLBACK_STATES
-    spec = defaults.with_default_update_order(service.spec)
+    spec = defaults.spec_with_order(service)
     return defaults.update_rules(spec.rollback_config if rolling_back else spec.update_config)
 
 

@@ -139,6 +139,16 @@ def with_default_update_order(spec: ServiceSpec) -> ServiceSpec:
     )
 
 
+def has_kept_volume(service: Service) -> bool:
+    """Whether `service` mounts an anonymous volume that its next task gets, too."""
+    return any(volume.is_mounted for volume in service.anonymous_volumes)
+
+
+def spec_with_order(service: Service) -> ServiceSpec:
+    """Return the spec with its default order, for which a kept volume counts like a named one."""
+    return service.spec if has_kept_volume(service) else with_default_update_order(service.spec)
+
+
 def stop_grace(spec: TaskSpec) -> dt.timedelta:
     """Return how long a task of `spec` may run after its stop signal."""
     grace = spec.container_spec.stop_grace_period if spec.container_spec is not None else None
@@ -170,7 +180,7 @@ def host_ports(spec: ServiceSpec) -> tuple[PortConfig, ...]:
 
 def with_defaults(service: Service) -> Service:
     """Return `service` with its default values filled in, as `inspect` shows it."""
-    spec = with_default_update_order(service.spec)
+    spec = spec_with_order(service)
     endpoint = spec.endpoint_spec or EndpointSpec()
     task = task_with_defaults(spec.task_template)
     attempts = service_restart_rules(spec).max_attempts

@@ -21,7 +21,8 @@ def requests_start_first(spec: ServiceSpec, *, rollback: bool = False) -> bool:
 
 def is_start_first(service: Service, *, rollback: bool = False) -> bool:
     """Whether an update, or a rollback, stops an old task only after the new one runs."""
-    if not requests_start_first(service.spec, rollback=rollback):
+    spec = local_volumes.with_kept_volumes(service.spec, service)
+    if not requests_start_first(spec, rollback=rollback):
         return False
     return not (database_volume(service) or _restarts_with_files(service))
 

@@ -9,7 +9,7 @@ from common.model.caller_context import non_admin_caller
 from common.model.service import Service
 from common.model.task import ContainerSpec, Task, TaskState
 from common.model.volume import CopyState, VolumeRecord
-from common.volumes import service_kind
+from common.volumes import anonymous_volumes, service_kind
 from common.volumes.database_table import MONGODB, MYSQL, POSTGRESQL, REDIS
 from manager.queries import nodes
 from manager.specs import extensions, local_volumes
@@ -48,6 +48,15 @@ def check_database_scale(view: View, old: Service | None, new: Service) -> None:
             continue
         if _gets_second_server(view, new, record):
             raise _second_server_refusal(view, new, record)
+    _check_image_volume(view, old, new)
+
+
+def _check_image_volume(view: View, old: Service | None, new: Service) -> None:
+    """Raise Conflict if the data is in an anonymous volume, which only one replica would get."""
+    kept = replace(new, spec=local_volumes.with_kept_volumes(new.spec, old))
+    data = service_kind.classify_service(kept).data
+    if data is not None and anonymous_volumes.is_kept(data.mount):
+        raise _second_server_refusal(view, kept, records.get(view, data.mount.source))
 
 
 def _is_lone_server(service: Service) -> bool:

@@ -126,6 +126,12 @@ async def test_the_default_order_ends_when_a_client_adds_a_volume(api, config):
     assert not update_order.is_start_first(changed)
 
 
+async def test_a_default_order_that_an_earlier_release_has_stored_is_no_change(api):
+    await write_stack(api, defaults.with_default_update_order(web(ROUTED)))
+    parts = await api.stacks.deploy(StackSpec(name="s", services=(web(ROUTED),)))
+    assert {part.action for part in parts} == {"keep"}
+
+
 async def test_the_order_that_dockers_command_fills_in_gets_one_warning(api):
     spec = replace(web(update=UpdateConfig(order="stop-first")), labels=ROUTED)
     [warning] = api.services.warnings((await api.services.create(spec)).id)

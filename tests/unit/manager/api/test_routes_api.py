@@ -281,8 +281,9 @@ async def test_start_first_is_the_default_unless_tasks_would_share_files(world: 
         routed("s_own", "c.test:80", update=UpdateConfig(order="stop-first")),
     )
     await world.api.stacks.deploy(StackSpec(name="s", services=wanted))
-    configs = [world.api.services.get(one.name).spec.update_config for one in wanted]
-    assert [one is not None and one.order == "start-first" for one in configs] == [1, 0, 0]
+    stored = (world.api.services.get(one.name) for one in wanted)
+    orders = [world.api.services.with_defaults(one).spec.update_config.order for one in stored]
+    assert orders == ["start-first", "stop-first", "stop-first"]
     again = await world.api.stacks.deploy(StackSpec(name="s", services=wanted))
     assert {part.action for part in again} == {"keep"}
 

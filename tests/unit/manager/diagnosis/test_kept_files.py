@@ -14,7 +14,8 @@ from common.model.task import ContainerStatus, Task, TaskState, TaskStatus
 from common.release_versions import FLOOR
 from common.version import VERSION
 from common.volumes import anonymous_volumes
-from manager.specs import local_volumes, update_order
+from manager.api import admission
+from manager.specs import defaults, local_volumes, update_order
 from node.api.app import make_app
 from tests.support.api_daemon import api_daemon
 from tests.support.fakes.memory_proposer import LoopClock
@@ -200,8 +201,8 @@ async def test_only_a_task_with_data_waits_for_its_node(cluster, text, waits):
     ("text", "starts_first"),
     [
         (f"{{image: 'ledger:1', {START_FIRST}}}", True),
-        (f"{{image: 'ledger:1', {ROUTED}}}", True),
-        (f"{{image: 'postgres:17', command: sleep 1d, {ROUTED}}}", True),
+        (f"{{image: 'site:1', {ROUTED}}}", True),
+        (f"{{image: 'postgres:17', command: sleep 1d, {START_FIRST}}}", True),
         (f"{{image: 'kafka:4', {START_FIRST}}}", True),
         (f"{{image: 'postgres:17', {START_FIRST}}}", False),
     ],
@@ -210,6 +211,59 @@ async def test_only_a_database_on_its_volume_stops_first_unasked(cluster, text, 
     await cluster.deploy(text)
     await cluster.run("service update --force s_db")
     assert update_order.is_start_first(cluster.service()) is starts_first
+
+
+@pytest.mark.parametrize("order", ["", "start-first"])
+@pytest.mark.parametrize("volumes", [[], ["data:/store"]], ids=["anonymous", "named"])
+async def test_with_a_route_two_tasks_share_a_volume_only_by_choice(cluster, volumes, order):
+    deploy = yaml.safe_load(ROUTED)["deploy"] | {"update_config": {"order": order} if order else {}}
+    service = {"image": "ledger:1", "volumes": volumes, "deploy": deploy}
+    await cluster.deploy(json.dumps(service), volumes={"data": {}})
+    again = await cluster.deploy(json.dumps(service), volumes={"data": {}})
+    assert "Nothing differs" in again.output
+    changed = await cluster.deploy(json.dumps(service | {"user": "a"}), volumes={"data": {}})
+    assert ("stops before its new task starts" in changed.stderr) is not bool(order)
+    assert update_order.is_start_first(cluster.service()) is bool(order)
+    assert order or not update_order.is_start_first(cluster.service(), rollback=True)
+    shown = defaults.with_defaults(cluster.service()).spec.update_config
+    assert shown.order == (order or "stop-first")
+
+
+async def test_a_stored_default_order_ends_once_a_volume_is_kept(cluster):
+    with pytest.MonkeyPatch.context() as earlier:
+        earlier.setattr(
+            admission, "_with_stored_order", lambda _, s: defaults.with_default_update_order(s)
+        )
+        await cluster.deploy(f"{{image: 'ledger:1', {ROUTED}}}")
+    assert update_order.is_start_first(cluster.service())
+    await cluster.deploy(f"{{image: 'ledger:1', user: a, {ROUTED}}}")
+    assert not update_order.is_start_first(cluster.service())
+
+
+async def test_a_database_gets_no_empty_second_server(cluster):
+    await cluster.deploy("image: 'postgres:17'")
+    first, volume = cluster.task(), cluster.volumes()[DATA]
+    scaled = await cluster.attempt("service scale -d s_db=2")
+    deployed = await cluster.deploy("{image: 'postgres:17', deploy: {replicas: 2}}")
+    for result in (scaled, deployed):
+        assert result.exit_code != 0
+        said = f"{result.exception}{result.stderr}"
+        assert f"cannot have several replicas: its data is in volume {volume} on " in said
+    assert cluster.task().id == first.id
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("replicas: 2", "replicas: 3"),
+        ("replicas: 1", "replicas: 2, placement: {max_replicas_per_node: 1}"),
+        ("labels: {shoal.volumes: anywhere}", "replicas: 2, labels: {shoal.volumes: anywhere}"),
+    ],
+)
+async def test_servers_that_are_meant_to_have_their_own_data_are_scaled(cluster, before, after):
+    for deploy in (before, after):
+        result = await cluster.deploy(f"{{image: 'postgres:17', deploy: {{{deploy}}}}}")
+        assert result.exit_code == 0, result.exception
 
 
 async def test_an_app_serves_beside_its_successor_in_an_update_and_a_drain(cluster):
