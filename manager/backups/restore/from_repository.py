@@ -17,7 +17,7 @@ from common.protocol.backups import MEASURE, RESTORE, BackupVolume
 from common.protocol.local_volumes import PROGRESS_S, VolumeReply
 from manager.backups import coverage, snapshot_selection
 from manager.backups.repository import RemoteRepository
-from manager.backups.restore import empty_volume_guard, replicated_groups
+from manager.backups.restore import anonymous_sources, empty_volume_guard, replicated_groups
 from manager.backups.restore.placement import source_and_target_nodes
 from manager.backups.restore.request import NodeRestorePlan, RestoreRequest
 from manager.backups.restore.volume_selection import resolve_volume_path
@@ -122,8 +122,11 @@ class RepositorySource:
         if any(one.name == source for one in snapshots):
             wanted = [name for name in wanted if name not in anonymous] or wanted
         sources = _sources(view, source, wanted, snapshots)
-        # The backup may be from before an image has brought its volume.
         plan = self._repository.plan
+        for name in anonymous.intersection(sources):
+            saved_as = anonymous_sources.find_saved_name(view, plan, snapshots, request, name)
+            sources[name] = saved_as or sources[name]
+        # The backup may be from before an image has brought its volume.
         known = snapshot_selection.names_up_to(plan, snapshots, sources.values(), request.version)
         present = {k: one for k, one in sources.items() if one in known or k not in anonymous}
         sources = present or sources

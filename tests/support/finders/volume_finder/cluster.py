@@ -258,7 +258,7 @@ class Cluster:
                     continue
                 tasks = view.find(Task, node_id=node.id)
                 for id, state in machine.work(tasks, node.description).items():
-                    statuses[id], nodes[id] = TaskStatus(state=state, timestamp=now), node.id
+                    statuses[id], nodes[id] = machine.status(id, state, now), node.id
                 self.volumes_changed(machine)
             if statuses:
                 await self.store.update(write)

@@ -1,6 +1,7 @@
 """Plays machines: their disks, their containers, and what their agents do with both."""
 
 import dataclasses
+import datetime as dt
 from collections.abc import Iterable, Iterator
 from typing import Protocol
 
@@ -9,7 +10,7 @@ from msgspec.structs import replace
 from common.errors import Conflict
 from common.model.extension_labels import STACK
 from common.model.node import NodeDescription
-from common.model.task import Task, TaskState
+from common.model.task import Task, TaskState, TaskStatus
 from common.model.task_template import build_template_context, expand
 from common.protocol import local_volumes as actions
 from common.protocol.local_volumes import (
@@ -106,6 +107,9 @@ class Machine:
                 container.state = TaskState.SHUTDOWN
         states = {id: self._advance(task, node) for id, task in assigned.items()}
         return {id: state for id, state in states.items() if state > assigned[id].status.state}
+
+    def status(self, task_id: str, state: TaskState, now: dt.datetime) -> TaskStatus:
+        return TaskStatus(state=state, timestamp=now)
 
     def _advance(self, task: Task, node: NodeDescription) -> TaskState:
         container = self.containers.get(task.id)

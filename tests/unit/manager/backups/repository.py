@@ -32,7 +32,7 @@ KIT = RecoveryKit(
 class Nodes:
     """A volume has 100 bytes, unless `sizes` says otherwise."""
 
-    def __init__(self, disks):
+    def __init__(self, disks, leader="n1"):
         self.disks, self.store, self.clock = disks, disks.world.store, LoopClock()
         self.snapshots, self.contents, self.sizes = [], {}, {}
         self.ages, self.failures = {}, {}  # by volume, and by action
@@ -43,10 +43,10 @@ class Nodes:
         self.checking = 0
         self._numbers = itertools.count(1)
         self.plans = BackupPlans(
-            store=self.store, asks=self, ids=IdGenerator(random.Random(3)), own_id="n1"
+            store=self.store, asks=self, ids=IdGenerator(random.Random(3)), own_id=leader
         )
         self.backups = BackupRunner(
-            store=self.store, asks=self, clock=self.clock, own_id="n1", before=self._before
+            store=self.store, asks=self, clock=self.clock, own_id=leader, before=self._before
         )
         self.restores = RestoreCoordinator(
             store=self.store,

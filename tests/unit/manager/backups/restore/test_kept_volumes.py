@@ -1,0 +1,106 @@
+"""Tests backups and restores of a stack's kept anonymous volumes."""
+
+import asyncio
+import contextlib
+from types import SimpleNamespace
+
+import pytest
+
+from common.model.backups import backup_version
+from common.protocol import backups as actions
+from common.protocol.backups import BackupResult
+from tests.support.finders.volume_finder.machines import Copy
+from tests.unit.manager.backups.repository import Nodes
+from tests.unit.manager.volume_operations.image_volumes import running_stacks
+
+RANDOM = "5e" * 32
+
+
+class Repository(Nodes):
+    def __init__(self, cluster):
+        self._cluster = cluster
+        self._machines = {machine.node_id: machine for machine in cluster.machines}
+        on = {id: machine.volumes for id, machine in self._machines.items()}
+        super().__init__(SimpleNamespace(world=cluster, moves=cluster.moves, on=on), min(on))
+
+    def _add(self, task, volume, content):
+        return super()._add(task, volume, content and frozenset(content.writes))
+
+    def _do(self, node_id, task):
+        if task.action != actions.RESTORE:
+            return super()._do(node_id, task)
+        machine = self._machines[node_id]
+        for one in task.volumes:
+            machine.volumes[one.name] = Copy(set(self.contents[one.snapshot.id]), one.stack)
+        self._cluster.volumes_changed(machine)
+        return BackupResult()
+
+
+@contextlib.asynccontextmanager
+async def saved_shop(*, random_name="", expires=""):
+    """Yield the stacks and the repository, whose backup of `shop` lacks the second row."""
+    async with running_stacks() as stacks:
+        repository = Repository(stacks.cluster)
+        stacks.cluster.in_term(repository.backups.run())
+        await stacks.deploy("shop", random_name=random_name, expires=expires)
+        stacks.rows("shop").add(1)
+        assert await repository.enable(schedule="@yearly") == ""
+        assert await repository.run() == ""
+        stacks.rows("shop").add(2)
+        yield stacks, repository
+
+
+@pytest.mark.parametrize("random_name", ["", RANDOM])
+@pytest.mark.parametrize("name", ["shop", "shop_db"])
+async def test_a_restore_brings_the_files_back_for_all_later_tasks(name, random_name):
+    async with saved_shop(random_name=random_name) as (stacks, repository):
+        assert await repository.restore(name) == ""
+        await stacks.run("service update --force shop_db")
+        assert stacks.rows("shop") == {1}
+        await stacks.run("stack rm --volumes shop")
+        assert stacks.volumes() == []
+
+
+async def test_an_expiry_also_takes_the_files_from_before_a_restore():
+    async with saved_shop(expires="1h") as (stacks, repository):
+        assert await repository.restore("shop") == ""
+        assert len(stacks.volumes()) == 2
+        await asyncio.sleep(2 * 3600)
+        assert stacks.volumes() == []
+
+
+@pytest.mark.parametrize("random_name", ["", RANDOM])
+@pytest.mark.parametrize("is_second", [False, True])
+async def test_staging_gets_the_files_whatever_the_volumes_are_named(random_name, is_second):
+    async with saved_shop(random_name=random_name) as (stacks, repository):
+        await stacks.deploy("staging")
+        if is_second:
+            await stacks.run("stack rm staging")
+            await stacks.deploy("staging")
+        assert await repository.restore("staging", source="shop") == ""
+        await stacks.rest()
+        assert (stacks.rows("shop"), stacks.rows("staging")) == ({1, 2}, {1})
+
+
+async def test_a_version_chooses_between_the_volumes_before_and_after_a_removal():
+    async with saved_shop() as (stacks, repository):
+        first = backup_version(repository.snapshots[0].made_at)
+        await stacks.run("stack rm shop")
+        await stacks.deploy("shop")
+        stacks.rows("shop").add(3)
+        assert await repository.run() == ""
+        for version, rows in ((first, {1}), ("latest", {3})):
+            assert await repository.restore("shop", version=version) == ""
+            await stacks.rest()
+            assert stacks.rows("shop") == rows
+
+
+@pytest.mark.parametrize("flags", ["", "--volumes"])
+async def test_a_stack_that_was_removed_gets_its_backup(flags):
+    async with saved_shop() as (stacks, repository):
+        await stacks.run(f"stack rm {flags} shop")
+        await stacks.deploy("shop")
+        assert stacks.rows("shop") == set()
+        assert await repository.restore("shop") == ""
+        await stacks.rest()
+        assert stacks.rows("shop") == {1}
