@@ -16,7 +16,7 @@ from common.compose.section_reader import Section
 from common.docker import value_syntax
 from common.errors import Invalid
 from common.model import extension_labels
-from common.protocol import route_settings
+from common.protocol import route_options
 
 _RESTART = {"no": "none", "always": "any", "unless-stopped": "any", "on-failure": "on-failure"}
 _TAKE_OUT = "remove it"
@@ -164,7 +164,7 @@ def _labels(deploy: Section, section: Section, depends_on: Mapping[str, str]) ->
     docs/reference/service-labels.md lists the extra labels.
     """
     found = deploy.get_mapping("labels")
-    _check_route_settings(deploy, found)
+    _check_route_options(deploy, found)
     if depends_on:
         dependencies = [f"{service}:{condition}" for service, condition in depends_on.items()]
         own = found.get(extension_labels.DEPENDS_ON)
@@ -176,13 +176,13 @@ def _labels(deploy: Section, section: Section, depends_on: Mapping[str, str]) ->
     return found
 
 
-def _check_route_settings(deploy: Section, labels: Mapping[str, str]) -> None:
+def _check_route_options(deploy: Section, labels: Mapping[str, str]) -> None:
     """Report bad values here, because the managers, which refuse them too, know no lines."""
-    for name, text in labels.items():
+    for label in route_options.option_labels(labels):
         try:
-            route_settings.parse({name: text})
+            route_options.with_label(route_options.Options(), label)
         except Invalid as error:
-            deploy.problems.add((*deploy.keys, "labels", name), str(error))
+            deploy.problems.add((*deploy.keys, "labels", label.key), str(error))
 
 
 def _device(section: Section, item: Any, keys: Keys) -> str:

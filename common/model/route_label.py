@@ -1,8 +1,9 @@
-"""Parses the label `shoal.route`, such as app.example.com:8000,app.example.com/api:9000.
+"""Parses the label `shoal.route`, such as app.example.com:8000,api=app.example.com/api:9000.
 
 Hosts and paths end up in HAProxy's files and commands, so only harmless characters are accepted.
 """
 
+import contextlib
 import dataclasses
 import functools
 import re
@@ -16,6 +17,7 @@ ROUTES_MAX = 100  # of one service
 _HOST_MAX = 253
 _PATH_MAX = 200
 _DNS_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_GROUP = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}")
 _SEGMENT = re.compile(r"[A-Za-z0-9._~-]+")
 
 
@@ -23,9 +25,10 @@ _SEGMENT = re.compile(r"[A-Za-z0-9._~-]+")
 class Route:
     """Requests for `host` whose path is `path` or lies below it go to `port` of the tasks."""
 
-    host: str  # in lower case; may be a wildcard
+    host: str  # in lower case and in ASCII; may be a wildcard
     path: str  # such as "/api"; "": all paths
     port: int
+    group: str = ""  # the name by which labels give it options; several routes can have the same
 
     @property
     def name(self) -> str:
@@ -58,8 +61,8 @@ def target_ports(labels: Mapping[str, str]) -> frozenset[int]:
         return frozenset()
 
 
-def parse_hosts(label: str, text: str) -> tuple[str, ...]:
-    """Return the hosts in `text`, such as www.example.com,example.org. Raises Invalid."""
+def parse_hosts(text: str) -> tuple[str, ...]:
+    """Return the hosts in `text`, such as www.example.com,example.org. Raises ValueError."""
     found: dict[str, None] = {}
     for part in filter(None, (part.strip() for part in text.split(","))):
         try:
@@ -67,26 +70,32 @@ def parse_hosts(label: str, text: str) -> tuple[str, ...]:
                 raise ValueError("leave out scheme, port and path, as in www.example.com")
             found[_host(part)] = None
         except ValueError as error:
-            raise Invalid(f"label {label}: {part[:80]!r} is not a host: {error}") from None
+            raise ValueError(f"{part[:80]!r} is not a host: {error}") from None
     if not found:
-        raise Invalid(f"label {label} is empty; name a host, such as www.example.com")
+        raise ValueError("it is empty; name a host, such as www.example.com")
     if len(found) > ROUTES_MAX:
-        raise Invalid(f"label {label} has {len(found)} hosts; use {ROUTES_MAX} at most")
+        raise ValueError(f"it has {len(found)} hosts; use {ROUTES_MAX} at most")
     return tuple(found)
 
 
-def parse_check_path(label: str, text: str) -> str:
-    """Return `text` if it is a path, with or without a query, or "off". Raises Invalid."""
+def parse_check_path(text: str) -> str:
+    """Return `text` if it is a path, with or without a query, or "off". Raises ValueError."""
     is_path = len(text) <= _PATH_MAX and re.fullmatch(r"/[A-Za-z0-9._~%/?&=+,:@-]*", text)
     if not is_path and text != CHECK_OFF:
-        raise Invalid(
-            f"label {label} = {text[:80]!r} is not a path; write one such as /health, URL-encoded "
-            f"and with at most {_PATH_MAX} characters, or {CHECK_OFF}"
+        raise ValueError(
+            "it is not a path; write one such as /health, URL-encoded and with at most "
+            f"{_PATH_MAX} characters, or {CHECK_OFF}"
         )
     return text
 
 
 def _route(text: str) -> Route:
+    group, equals, text = (part.strip() for part in text.rpartition("="))
+    if equals and not _GROUP.fullmatch(group):
+        raise ValueError(
+            "its name has at most 63 lower-case letters, digits, - and _, as in "
+            "admin=app.example.com/admin:8000"
+        )
     if "://" in text:
         raise ValueError("leave out the scheme, as in app.example.com:8000")
     if len(text.split()) > 1:
@@ -98,13 +107,26 @@ def _route(text: str) -> Route:
             "listen, such as app.example.com:8000"
         )
     host, slash, path = name.partition("/")
-    return Route(host=_host(host), path=_path((slash + path).removesuffix("/")), port=int(port))
+    path = (slash + path).removesuffix("/")
+    return Route(host=_host(host), path=_path(path), port=int(port), group=group)
+
+
+def normalize_host(text: str) -> str:
+    """Return a host as routes have it, if it is valid: in lower case, and in ASCII."""
+    host = text.strip()
+    if not host.isascii():
+        import idna  # its tables are large, and few clusters need them
+
+        wildcard = WILDCARD if host.startswith(WILDCARD) else ""
+        with contextlib.suppress(idna.IDNAError):
+            host = wildcard + idna.encode(host.removeprefix(wildcard), uts46=True).decode()
+    return host.lower().removesuffix(".")
 
 
 def _host(text: str) -> str:
-    if not text.isascii():
-        raise ValueError("write an international name in its ASCII form, which begins with xn--")
-    host = text.lower().removesuffix(".")
+    host = normalize_host(text)
+    if not host.isascii():
+        raise ValueError("it is no valid international name; write its form that begins with xn--")
     labels = host.removeprefix(WILDCARD).split(".")
     if "*" in host and (len(labels) < 2 or "*" in "".join(labels)):
         raise ValueError("a wildcard is the whole first part before a domain, as in *.example.com")

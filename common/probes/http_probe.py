@@ -12,6 +12,7 @@ from urllib.parse import urljoin
 
 from common.model import routes
 from common.model.extension_labels import ROUTE_CHECK
+from common.protocol.route_options import label_key
 from common.wire import transport_compat
 
 RESPONSE_S = 15.0  # a page that takes longer counts as down
@@ -54,9 +55,9 @@ def grace_s(status: int) -> float:
     return ERROR_S if status in (*REFUSALS, 500) else WARM_UP_S
 
 
-def if_intended(status: int, *, has_stack: bool) -> str:
-    """Say how to get a release through that gives `status` on purpose."""
-    way = f"set the label {ROUTE_CHECK} to another path or to off"
+def if_intended(status: int, *, has_stack: bool, group: str = "") -> str:
+    """Say how to get a release through that gives `status` on purpose. `group`: see `Route`."""
+    way = f"set the label {label_key(ROUTE_CHECK, group)} to another path or to off"
     if has_stack and status in REFUSALS:
         way = f"deploy once with --no-compare, or {way}"
     return f"if that is intended, {way}"

@@ -1,19 +1,17 @@
-"""Parses the labels of routes that need nothing but their own value, such as `shoal.route.allow`.
+"""The options of a route that proxies get as they are, and the readers of the options' values.
 
-Only numbers, addresses and known words come out, so no text of a user gets to HAProxy.
+`RouteSettings` has only numbers, addresses and known words, so no text of a user gets to HAProxy.
+The readers raise ValueError; `route_options.py` says which label has which.
 """
 
 import math
 import re
-from collections.abc import Callable, Mapping
 from ipaddress import IPv6Network, ip_network
-from typing import Any
 
 import msgspec
 
 from common.docker import value_syntax
 from common.errors import Invalid
-from common.model import extension_labels as labels
 
 HTTP = "http"
 PROTOCOLS = (HTTP, "https", "h2c", "grpc", "grpcs")
@@ -25,9 +23,10 @@ _RATE_MAX = 1_000_000
 _DAY_S = 24 * 3600
 
 
-class RateLimit(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+class RateLimit(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     requests: int
     period_s: int
+    group: str = ""  # the name of the routes that have this limit to themselves
 
 
 class RouteSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -44,19 +43,6 @@ class RouteSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     @property
     def refuses_visitors(self) -> bool:
         return bool(self.allow or self.rate_limit)
-
-
-def parse(given: Mapping[str, str]) -> RouteSettings:
-    """Return the settings in the labels of a service. Raises Invalid."""
-    values = {}
-    for label, (field, read) in _READERS.items():
-        if label in given:
-            text = given[label].strip()
-            try:
-                values[field] = read(text.lower())
-            except ValueError as error:
-                raise Invalid(f"label {label} = {text[:80]!r}: {error}") from None
-    return RouteSettings(**values)
 
 
 def parse_ranges(text: str) -> tuple[str, ...]:
@@ -85,7 +71,7 @@ def _range(text: str) -> str:
     return str(network)
 
 
-def _rate_limit(text: str) -> RateLimit:
+def rate_limit(text: str) -> RateLimit:
     match = re.fullmatch(r"([0-9]{1,7}) */ *([smh])", text)
     if not match or not 1 <= int(match[1]) <= _RATE_MAX:
         raise ValueError(
@@ -94,24 +80,38 @@ def _rate_limit(text: str) -> RateLimit:
     return RateLimit(requests=int(match[1]), period_s=PERIODS_S[match[2]])
 
 
-def _switch(text: str) -> bool:
+def switch(text: str) -> bool:
     if text not in ("on", "off"):
         raise ValueError("use on or off")
     return text == "on"
 
 
-def _protocol(text: str) -> str:
+def protocol(text: str) -> str:
     if text not in PROTOCOLS:
         raise ValueError(f"use one of {', '.join(PROTOCOLS)}")
     return text
 
 
-def _hsts_s(text: str) -> int:
+def object_name(text: str) -> str:
+    if not text:
+        raise ValueError("it is empty; give it a value, or remove it")
+    return text
+
+
+def timeout_s(text: str) -> int:
+    remedy = "write a duration from 1s to 24h, such as 30m"
+    milliseconds = _duration_ms(text, _DAY_S, remedy)
+    if milliseconds < 1000:
+        raise ValueError(remedy)
+    return math.ceil(milliseconds / 1000)
+
+
+def hsts_s(text: str) -> int:
     remedy = "write a duration of at most 730d, such as 180d, or 0s to let browsers forget it"
     return math.ceil(_duration_ms(text, 730 * _DAY_S, remedy) / 1000)
 
 
-def _log_ms(text: str) -> int | None:
+def log_ms(text: str) -> int | None:
     if text == "off":
         return None
     if text == "on":
@@ -128,15 +128,3 @@ def _duration_ms(text: str, longest_s: int, remedy: str) -> int:
     if not 0 <= milliseconds <= longest_s * 1000:
         raise ValueError(remedy)
     return milliseconds
-
-
-_READERS: dict[str, tuple[str, Callable[[str], Any]]] = {
-    labels.ROUTE_ALLOW: ("allow", parse_ranges),
-    labels.ROUTE_RATE_LIMIT: ("rate_limit", _rate_limit),
-    labels.ROUTE_STICKY: ("sticky", _switch),
-    labels.ROUTE_PROTOCOL: ("protocol", _protocol),
-    labels.ROUTE_HSTS: ("hsts_s", _hsts_s),
-    labels.ROUTE_COMPRESS: ("compress", _switch),
-    labels.ROUTE_LOG: ("log_ms", _log_ms),
-}
-LABELS = tuple(_READERS)

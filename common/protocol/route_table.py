@@ -32,6 +32,7 @@ class RouteOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     digest: str = ""  # see `manager.queries.route_password.salted_hash`
     settings: RouteSettings = RouteSettings()
     check_digest: str = ""  # see `manager.queries.route_password.check_token`
+    cookie_domain: str = ""  # by which a sticky route shares its cookie with other hosts
 
     def __repr__(self) -> str:
         return f"RouteOptions({self.redirect!r}, {self.strips}, {self.timeout_s}, {self.secret_id})"
@@ -62,7 +63,8 @@ class RouteEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     releases: tuple[tuple[str, ...], ...] = ()
     awaits_release: bool = False  # whether the first task of one more release is starting
     maintenance: Maintenance | None = None
-    page: bytes = b""  # see `shoal.route.page`; only the first route of a service carries it
+    page: bytes = b""  # see `shoal.route.page`; only a service's first route with it carries it
+    page_name: str = ""  # the same for the routes of a service that have the same page
     # A leader of 0.6.0 sends the real entry in this field if the route has certain settings.
     newer: "RouteEntry | None" = None
 

@@ -13,7 +13,7 @@ from common.model import extension_labels as labels
 from common.model import project_mounts
 from common.model.base import Annotations
 from common.model.service import ServiceSpec
-from common.protocol import route_settings
+from common.protocol import route_options
 
 S = TypeVar("S", ServiceSpec, Annotations)
 
@@ -21,13 +21,11 @@ _SETTINGS = frozenset({
     labels.DEPENDS_ON, labels.LOSS_GRACE, labels.AUTOSCALE, labels.AUTOSCALE_CPU,
     labels.AUTOSCALE_MEMORY, labels.AUTOSCALE_COOLDOWN, labels.SCHEDULE, labels.SCHEDULE_OVERLAP,
     labels.SCHEDULE_HISTORY, labels.NEAR, labels.NEAR_PREFERRED, labels.APART,
-    labels.APART_PREFERRED, labels.STRATEGY, labels.PUBLISH_AT, labels.ROUTE, labels.ROUTE_CERT,
+    labels.APART_PREFERRED, labels.STRATEGY, labels.PUBLISH_AT, labels.ROUTE,
     labels.REBALANCE, labels.VOLUMES, labels.BACKUP, labels.BACKUP_BY, labels.BACKUP_PAUSE,
     labels.BACKUP_EVERY,
     labels.SOURCES, labels.API, labels.API_STACKS, labels.OPEN_TO, labels.TIME_LIMIT, labels.RUN_OF,
-    labels.ROUTE_REDIRECT, labels.ROUTE_STRIP, labels.ROUTE_PASSWORD, labels.ROUTE_TIMEOUT,
-    labels.ROUTE_CHECK, labels.ROUTE_PAGE,
-    *route_settings.LABELS,
+    *route_options.LABELS,
     labels.VOLUMES_WITH, labels.STATEFUL, labels.DATA_VERSION, labels.REPLICATED,
 })  # fmt: skip
 # `discover` does not see these, because a command can have a password.
@@ -45,10 +43,17 @@ WRITTEN = _SETTINGS | _COMMANDS
 _VISIBLE = _SETTINGS | OF_ADMINS
 
 
+def _listed_as(name: str) -> str:
+    """An option for one route needs the same rights as for all."""
+    return route_options.split_key(name)[0]
+
+
 def forbidden_labels(given: Mapping[str, str]) -> Iterator[str]:
     """Yield the names in `given` that `deploy` may not set."""
     ours = (name for name in given if name.startswith(labels.PREFIX))
-    return (name[:80] for name in ours if name not in WRITTEN and name not in _GENERATED)
+    return (
+        name[:80] for name in ours if _listed_as(name) not in WRITTEN and name not in _GENERATED
+    )
 
 
 def visible_labels(given: dict[str, str]) -> dict[str, str]:
@@ -56,7 +61,7 @@ def visible_labels(given: dict[str, str]) -> dict[str, str]:
     return {
         name: value
         for name, value in given.items()
-        if name in _VISIBLE or not name.startswith(labels.PREFIX)
+        if _listed_as(name) in _VISIBLE or not name.startswith(labels.PREFIX)
     }
 
 

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from common.model import extension_labels as labels
 from common.model.secret import Secret
 from common.model.service import Service, ServiceSpec
+from common.protocol import route_options
 from manager.queries.stacks import is_being_removed
 from manager.specs import extensions
 from manager.store.view import View
@@ -50,14 +51,9 @@ def find_label_references(spec: ServiceSpec) -> Iterator[LabelReference]:
             yield LabelReference(
                 label, Service, name, extensions.candidate_service_names(spec, name)
             )
-    for label, name in (
-        (labels.ROUTE_CERT, settings.cert),
-        (labels.ROUTE_PASSWORD, settings.password),
-    ):
-        if name:
-            yield LabelReference(
-                label, Secret, name, extensions.candidate_service_names(spec, name)
-            )
+    for named in route_options.secret_references(spec.labels):
+        candidates = extensions.candidate_service_names(spec, named.text)
+        yield LabelReference(named.option, Secret, named.text, candidates)
 
 
 def current_and_rollback_specs(service: Service) -> list[ServiceSpec]:

@@ -14,6 +14,7 @@ from common.model.certificates import ACCOUNT_ID, AcmeAccount, Certificate
 from common.model.cluster import Cluster
 from common.model.extension_labels import ROUTE_CERT
 from common.model.node import Node
+from common.model.route_label import normalize_host
 from common.model.routes import WILDCARD
 from manager.acme import renewal_schedule
 from manager.acme.authority_protocol import AcmeAuthority, Failure
@@ -88,7 +89,7 @@ async def disable_acme(store: Store) -> None:
 
 async def request_renewal(store: Store, clock: Clock, host: str) -> None:
     """Have the certificate of `host` ordered now. Raises Conflict and NotFound."""
-    name = host.lower().removesuffix(".")
+    name = normalize_host(host)
 
     def write(tx: Tx) -> None:
         routed = next((each for each in routed_hosts(tx) if each.host == name), None)

@@ -9,6 +9,7 @@ from common.errors import Invalid
 from common.model.extension_labels import ROUTE_PAGE, STACK
 from common.model.secret import Config
 from common.model.service import Service, ServiceSpec
+from common.protocol import route_options
 from manager.specs import extensions
 from manager.store.view import View
 
@@ -16,9 +17,10 @@ from manager.store.view import View
 PAGE_BYTES_MAX = 64 * 1024
 
 
-def choose_config(spec: ServiceSpec, named: Callable[[str], Iterable[Config]]) -> Config | None:
-    """Return the config that the label means. `named` returns those with a name in lower case."""
-    page = extensions.parse_stored(spec).page
+def choose_config(
+    spec: ServiceSpec, page: str, named: Callable[[str], Iterable[Config]]
+) -> Config | None:
+    """Return the config that `page` means. `named` returns those with a name in lower case."""
     if not page:
         return None
     for name in extensions.candidate_service_names(spec, page):
@@ -44,13 +46,15 @@ def why_unusable(config: Config) -> str:
 
 def check_service(view: View, service: Service) -> None:
     """Raise Invalid if `service` names a page that is missing or unusable."""
-    spec = service.spec
-    if ROUTE_PAGE not in spec.labels:
-        return
-    what = f"label {ROUTE_PAGE} of {spec.name}"
-    config = _config_of(view, service)
+    for label in route_options.references(service.spec.labels, ROUTE_PAGE):
+        _check_page(view, service.spec, label)
+
+
+def _check_page(view: View, spec: ServiceSpec, label: route_options.OptionLabel) -> None:
+    what = f"label {label.key} of {spec.name}"
+    config = _config_of(view, spec, label.text)
     if config is None:
-        name = spec.labels[ROUTE_PAGE][:80]
+        name = label.text[:80]
         if STACK in spec.labels:
             raise Invalid(
                 f"{what}: its stack has no config {name!r}; add it to the compose file's "
@@ -73,11 +77,12 @@ def check_new_config(view: View, config: Config) -> None:
 def services_using(view: View, config: Config) -> list[Service]:
     users = []
     for service in view.find(Service, routed=True):
-        page = _config_of(view, service)
-        if page is not None and page.id == config.id and not service.pending_delete:
+        labels = route_options.references(service.spec.labels, ROUTE_PAGE)
+        pages = filter(None, (_config_of(view, service.spec, label.text) for label in labels))
+        if any(page.id == config.id for page in pages) and not service.pending_delete:
             users.append(service)
     return users
 
 
-def _config_of(view: View, service: Service) -> Config | None:
-    return choose_config(service.spec, lambda name: view.find(Config, name=name))
+def _config_of(view: View, spec: ServiceSpec, page: str) -> Config | None:
+    return choose_config(spec, page, lambda name: view.find(Config, name=name))

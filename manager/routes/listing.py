@@ -1,12 +1,12 @@
 """Finds the routes of all services in the store."""
 
-import functools
-
 import msgspec
 
 from common.model import extension_labels
+from common.model.route_label import Route
 from common.model.secret import Secret
 from common.model.service import Service
+from common.protocol import route_options
 from common.protocol.route_settings import RouteSettings
 from manager.specs import extensions
 from manager.store.view import View
@@ -24,11 +24,13 @@ class ServiceRoute(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     port: int
     service: Service
     cert: str
+    group: str = ""  # see `Route`
     redirect: str = ""  # the host to which clients are sent
     strips: bool = False
     password: str = ""  # the value of `shoal.route.password`
     timeout_s: int = 0
     check: str = ""  # the value of `shoal.route.check`
+    page: str = ""  # the value of `shoal.route.page`
     settings: RouteSettings = RouteSettings()
 
     @property
@@ -43,32 +45,54 @@ class ServiceRoute(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     def stack(self) -> str:
         return self.service.spec.labels.get(extension_labels.STACK, "")
 
+    def label_of(self, option: str) -> str:
+        """Return the label that decides `option` for this route: its own, or the default."""
+        return route_options.effective_key(self.service.spec.labels, option, self.group)
+
 
 def service_routes(service: Service) -> list[ServiceRoute]:
     """Return the routes of `service`; none if it is being removed."""
     if service.pending_delete or extension_labels.ROUTE not in service.spec.labels:
         return []
     found = extensions.parse_stored(service.spec)
-    route = functools.partial(ServiceRoute, service=service, cert=found.cert)
-    of_redirects = RouteSettings(
-        hsts_s=found.route_options.hsts_s, log_ms=found.route_options.log_ms
-    )
-    return [
-        route(
-            host=one.host,
-            path=one.path,
-            port=one.port,
-            strips=found.strip and bool(one.path),
-            password=found.password,
-            timeout_s=found.timeout_s,
-            check=found.check,
-            settings=found.route_options,
+    served = [_served(service, route, found.options.of(route.group)) for route in found.routes]
+    redirects = []
+    for group, host in found.options.redirects():
+        target = next(route for route in found.routes if group in ("", route.group))
+        options = found.options.of(group)
+        redirects.append(
+            ServiceRoute(
+                host=host,
+                path="",
+                port=0,
+                service=service,
+                group=group,
+                cert=options.cert,
+                redirect=target.host,
+                page=options.page,
+                settings=RouteSettings(
+                    hsts_s=options.settings.hsts_s, log_ms=options.settings.log_ms
+                ),
+            )
         )
-        for one in found.routes
-    ] + [
-        route(host=host, path="", port=0, redirect=found.routes[0].host, settings=of_redirects)
-        for host in found.redirect
-    ]
+    return served + redirects
+
+
+def _served(service: Service, route: Route, options: route_options.Options) -> ServiceRoute:
+    return ServiceRoute(
+        host=route.host,
+        path=route.path,
+        port=route.port,
+        service=service,
+        group=route.group,
+        cert=options.cert,
+        strips=options.strip and bool(route.path),
+        password=options.password,
+        timeout_s=options.timeout_s,
+        check=options.check,
+        page=options.page,
+        settings=options.settings,
+    )
 
 
 def all_routes(view: View) -> list[ServiceRoute]:

@@ -42,10 +42,6 @@ def find(view: View, route: ServiceRoute) -> RouteMaintenance | None:
     return view.get(RouteMaintenance, maintenance_id(route.stack, route.host))
 
 
-def normalize_host(text: str) -> str:
-    return text.strip().lower().removesuffix(".")
-
-
 def parse_allow(text: str) -> tuple[str, ...]:
     """Parse address ranges such as 10.0.0.0/8,192.0.2.1. Raises Invalid."""
     if not text.replace(",", " ").strip():

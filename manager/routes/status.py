@@ -16,18 +16,17 @@ from common.errors import Invalid
 from common.model import routes
 from common.model.base import Model
 from common.model.cluster import Cluster
-from common.model.extension_labels import ROUTE, STACK
+from common.model.extension_labels import STACK
 from common.model.node import Node, NodeState
 from common.model.service import RouteMaintenance, Service
 from common.model.task import Task, TaskState
 from common.probes import http_probe
-from common.protocol import route_settings
+from common.protocol import route_options, route_settings
 from common.wire import transport_compat
 from manager.queries import route_password
 from manager.routes import baselines, maintenance, proxy_service
 from manager.routes.listing import ServiceRoute, resolve_secret, service_routes
 from manager.routes.traffic_history import SHOWN, TrafficHistory
-from manager.specs import extensions
 from manager.store.view import View
 
 PROXY_S = 4.5  # for what a proxy does by itself: a handshake, or its own response
@@ -70,6 +69,7 @@ class RouteStatus(Model, frozen=True, kw_only=True):
     proxies: int  # those that run, in the whole cluster
     answer: str
     has_failed_proxies: bool = msgspec.field(default_factory=bool)  # now, or earlier
+    group: str = ""  # the name that `shoal.route` gives it
     redirect: str = ""  # the host to which the proxy sends clients; `port` is then 0
     strips: bool = False
     password_secret: str = ""
@@ -81,7 +81,7 @@ class RouteStatus(Model, frozen=True, kw_only=True):
     published: int = 0  # see `port_pages.py`; `host` is then the address of a node
     refused: bool = False  # the status is 400, 403 or 404, but the page has worked before
     maintenance_page: MaintenancePage | None = None  # `maintenance` is the program's own
-    # The labels of `route_settings.py`, without "shoal.route."
+    # The route's values for `route_options.SETTING_LABELS`, without "shoal.route."
     options: dict[str, str] = msgspec.field(default_factory=dict)
     traffic: RecentTraffic | None = None  # only the leader knows it
 
@@ -117,7 +117,7 @@ class RouteStatus(Model, frozen=True, kw_only=True):
     def if_intended(self, *, has_stack: bool) -> str:
         if self.published:
             return "if that is intended, deploy once with --no-compare"
-        return http_probe.if_intended(self.status, has_stack=has_stack)
+        return http_probe.if_intended(self.status, has_stack=has_stack, group=self.group)
 
     def with_answer(self, tried: "RouteStatus | None") -> "RouteStatus":
         """Return this route with the probe result of `tried`, if there is one."""
@@ -153,6 +153,7 @@ def route_statuses(view: View, found: Iterable[ServiceRoute]) -> list[RouteStatu
             proxies=proxies,
             answer="",
             has_failed_proxies=has_failed_proxies,
+            group=route.group,
             redirect=route.redirect,
             strips=route.strips,
             password_secret=route.password,
@@ -174,9 +175,9 @@ def _maintenance_page(stored: RouteMaintenance | None) -> MaintenancePage | None
 def _given_options(route: ServiceRoute) -> dict[str, str]:
     labels = {} if route.redirect else route.service.spec.labels
     return {
-        name.removeprefix(f"{ROUTE}."): " ".join(labels[name].lower().split())
-        for name in route_settings.LABELS
-        if name in labels
+        option.removeprefix(route_options.PREFIX): " ".join(labels[key].lower().split())
+        for option in route_options.SETTING_LABELS
+        if (key := route.label_of(option)) in labels
     }
 
 
@@ -191,9 +192,9 @@ def with_traffic(route: RouteStatus, history: TrafficHistory, now: dt.datetime) 
 
 
 def sample_routes(found: Iterable[R]) -> list[R]:
-    """Return the first few routes to each port of each service."""
+    """Return the first few routes to each port of each service, the checked ones first."""
     seen, chosen = Counter[tuple[str, int]](), []
-    for route in sorted(found, key=lambda route: (route.host, route.path)):
+    for route in sorted(found, key=lambda one: (one.check == routes.CHECK_OFF, one.host, one.path)):
         seen[route.service_id, route.port] += 1
         if seen[route.service_id, route.port] <= http_probe.ROUTES_PER_PORT:
             chosen.append(route)
@@ -285,7 +286,8 @@ def _maintenance_header(view: View, route: RouteStatus) -> str:
 def _check_header(view: View, route: RouteStatus) -> str:
     """Return the header that lets the request past allowed addresses and a rate limit."""
     service = view.get(Service, route.service_id)
-    if service and extensions.parse_stored(service.spec).route_options.refuses_visitors:
+    listed = service_routes(service) if service else []
+    if service and any(one.name == route.name and one.settings.refuses_visitors for one in listed):
         for cluster in view.find(Cluster):
             return f"{routes.CHECK_HEADER}: {route_password.check_token(cluster, service.id)}\r\n"
     return ""

@@ -1,32 +1,27 @@
 """Refuses routes that could not work, or would harm other routes."""
 
-from collections.abc import Iterable, Sequence
+import itertools
+from collections.abc import Iterable, Mapping, Sequence
 
 from common.crypto import server_certificate
 from common.errors import Conflict, Invalid
-from common.model import extension_labels, routes
+from common.model import extension_labels, route_label, routes
 from common.model.caller_context import non_admin_caller
 from common.model.secret import Secret
 from common.model.service import Service, ServiceSpec
-from common.protocol import route_settings
+from common.protocol import route_options
 from manager.queries import route_password, visibility
 from manager.routes import error_page, maintenance, proxy_service
 from manager.routes.listing import ServiceRoute, certificate_secret, resolve_secret, service_routes
-from manager.specs import defaults, extensions
+from manager.specs import defaults
 from manager.store.node_version_checks import (
+    NAMED_ROUTES,
     ROUTE_SETTINGS,
     check_manager_releases,
     check_node_releases,
 )
 from manager.store.view import View
 
-_OPTIONS = (
-    extension_labels.ROUTE_REDIRECT,
-    extension_labels.ROUTE_STRIP,
-    extension_labels.ROUTE_PASSWORD,
-    extension_labels.ROUTE_TIMEOUT,
-)
-_SETTINGS = route_settings.LABELS
 _FREE_PORTS = f"first remove all routes, and run: shoal service rm {routes.PROXY}"
 
 
@@ -59,12 +54,28 @@ def check_nodes_support(view: View, spec: ServiceSpec, old: Service | None) -> N
     added = spec.labels.keys() - old_labels.keys()
     if extension_labels.ROUTE_PAGE in added:
         maintenance.check_releases(view)
-    for label in _SETTINGS:
+    for label in route_options.SETTING_LABELS:
         feature = f"routes with the label {label}"
         if label in added:
             check_node_releases(view, ROUTE_SETTINGS, feature)
         elif label in spec.labels:
             check_manager_releases(view, ROUTE_SETTINGS, feature)
+    if feature := _newer_form(spec.labels):
+        check = check_manager_releases if _newer_form(old_labels) else check_node_releases
+        check(view, NAMED_ROUTES, feature)
+
+
+def _newer_form(labels: Mapping[str, str]) -> str:
+    """Say what release 0.6.0 cannot read in these labels, or return "".
+
+    Its managers would ignore all labels of the service, and its nodes would check no new task.
+    """
+    listed = labels.get(extension_labels.ROUTE, "")
+    if "=" in listed:
+        return "named routes"
+    hosts = f"{listed},{labels.get(extension_labels.ROUTE_REDIRECT, '')}".split(",")
+    is_ascii = all(host.strip().isascii() for host in hosts)
+    return "" if is_ascii else "routes with international names, unless written with xn--,"
 
 
 def idle_publish_label(spec: ServiceSpec) -> str | None:
@@ -90,16 +101,15 @@ def check_secrets_visible(view: View, spec: ServiceSpec, old: Service | None) ->
 
     The later checks of the secret's content would tell the two apart.
     """
-    for label in (extension_labels.ROUTE_CERT, extension_labels.ROUTE_PASSWORD):
-        name = spec.labels.get(label, "").strip()
-        had = old.spec.labels.get(label, "").strip() if old else ""
-        if name in ("", had) or non_admin_caller() is None:
+    had = route_options.secret_references(old.spec.labels) if old else []
+    for label in route_options.secret_references(spec.labels):
+        if label in had or non_admin_caller() is None:
             continue
-        secret = resolve_secret(view, Service(id="", spec=spec), name)
+        secret = resolve_secret(view, Service(id="", spec=spec), label.text)
         if secret is None or not visibility.may_access_audited(secret):
             # The value is not shown, because it may be a password instead of a secret's name.
             raise Invalid(
-                f"label {label} of {spec.name}: the secret is not found; create it first"
+                f"label {label.key} of {spec.name}: the secret is not found; create it first"
                 f"{visibility.restricted_role_hint()}"
             )
 
@@ -112,15 +122,8 @@ def _check_labels(spec: ServiceSpec) -> None:
             f"on the service {routes.PROXY}"
         )
     if label not in spec.labels:
-        for name in (
-            extension_labels.ROUTE_CERT,
-            extension_labels.ROUTE_CHECK,
-            extension_labels.ROUTE_PAGE,
-            *_OPTIONS,
-            *_SETTINGS,
-        ):
-            if name in spec.labels:
-                raise Invalid(f"service {spec.name} has {name}, but no {label}")
+        for option in route_options.option_labels(spec.labels):
+            raise Invalid(f"service {spec.name} has {option.key}, but no {label}")
     elif spec.mode.is_job or spec.name == routes.PROXY:
         raise Invalid(f"label {label} is not for jobs or the proxy; remove it from {spec.name}")
     elif any(attachment.target == "host" for attachment in spec.task_template.networks):
@@ -128,58 +131,118 @@ def _check_labels(spec: ServiceSpec) -> None:
 
 
 def _check_options(view: View, service: Service) -> None:
-    name, found = service.spec.name, extensions.parse_stored(service.spec)
-    if found.strip and not any(route.path for route in found.routes):
-        raise Invalid(
-            f"label {extension_labels.ROUTE_STRIP} of {name}: no route has a path to strip; write "
-            "one such as example.com/api:8000, or remove the label"
-        )
-    what = f"label {extension_labels.ROUTE_REDIRECT} of {name}"
-    if found.redirect and found.routes[0].host.startswith(routes.WILDCARD):
-        raise Invalid(
-            f"{what} leads to the first host of {extension_labels.ROUTE}, which is a wildcard; "
-            "put an exact name first"
-        )
-    for route in found.routes:
-        if route.name in found.redirect:
-            raise Invalid(f"{what}: {route.name} is in {extension_labels.ROUTE} too; name it once")
-    if found.password:
-        secret = resolve_secret(view, service, found.password)
+    listed = service_routes(service)
+    _check_strip(service, listed)
+    _check_own_redirects(service, listed)
+    _check_hosts_agree(service, listed)
+    _check_no_way_around(service, listed)
+    for label in route_options.references(service.spec.labels, extension_labels.ROUTE_PASSWORD):
+        secret = resolve_secret(view, service, label.text)
         if secret is None:
             # The value is not shown, because it may be a password instead of a secret's name.
             raise Invalid(
-                f"label {extension_labels.ROUTE_PASSWORD} of {name}: the secret is not found; "
+                f"label {label.key} of {service.spec.name}: the secret is not found; "
                 "create it with: echo USER:PASSWORD | shoal secret create NAME -, and give the "
                 "label that NAME"
             )
-        _check_password(service, secret)
+        _check_password(service, label.key, secret)
+
+
+def _check_strip(service: Service, listed: Sequence[ServiceRoute]) -> None:
+    for label in route_options.option_labels(service.spec.labels):
+        if label.option != extension_labels.ROUTE_STRIP or label.text == route_options.OFF:
+            continue
+        if not any(route.path for route in listed if label.group in ("", route.group)):
+            which = f" with the name {label.group}" if label.group else ""
+            raise Invalid(
+                f"label {label.key} of {service.spec.name}: no route{which} has a path to strip; "
+                "write one such as example.com/api:8000, or remove the label"
+            )
+
+
+def _check_own_redirects(service: Service, listed: Sequence[ServiceRoute]) -> None:
+    taken = {route.name: extension_labels.ROUTE for route in listed if not route.redirect}
+    redirects = [route for route in listed if route.redirect]
+    for count, route in enumerate(redirects, 1):
+        label = route.label_of(extension_labels.ROUTE_REDIRECT)
+        what = f"label {label} of {service.spec.name}"
+        if route.redirect.startswith(routes.WILDCARD):
+            raise Invalid(
+                f"{what} leads to the first host of {route.group or extension_labels.ROUTE}, which "
+                "is a wildcard; put an exact name first"
+            )
+        if taken.setdefault(route.name, label) != label:
+            raise Invalid(f"{what}: {route.name} is in {taken[route.name]} too; name it once")
+        if count > route_label.ROUTES_MAX:
+            raise Invalid(f"{what}: redirect {route_label.ROUTES_MAX} hosts at most in a service")
+
+
+def _check_hosts_agree(service: Service, listed: Sequence[ServiceRoute]) -> None:
+    """A handshake knows no path, and a browser keeps HSTS for the whole host."""
+    first_of_host: dict[str, ServiceRoute] = {}
+    for route in listed:
+        first = first_of_host.setdefault(route.host, route)
+        for option, differs in (
+            (extension_labels.ROUTE_CERT, route.cert.lower() != first.cert.lower()),
+            (extension_labels.ROUTE_HSTS, route.settings.hsts_s != first.settings.hsts_s),
+        ):
+            if differs:
+                label = max(route.label_of(option), first.label_of(option), key=len)
+                raise Invalid(
+                    f"label {label} of {service.spec.name} applies to a whole host, but "
+                    f"{first.name} and {route.name} would differ; give both the same value, or "
+                    f"use {option}"
+                )
+
+
+def _check_no_way_around(service: Service, listed: Sequence[ServiceRoute]) -> None:
+    """A route that strips its path leads to every path of its port, also to a protected one."""
+    for locked, other in itertools.product(listed, [route for route in listed if route.strips]):
+        if locked.strips or (other.host, other.port) != (locked.host, locked.port):
+            continue
+        for option, is_lacking in (
+            (extension_labels.ROUTE_PASSWORD, locked.password and not other.password),
+            (extension_labels.ROUTE_ALLOW, locked.settings.allow and not other.settings.allow),
+        ):
+            if is_lacking:
+                raise Invalid(
+                    f"label {locked.label_of(option)} of {service.spec.name} would not protect "
+                    f"{locked.name}, because {other.name}{locked.path} is stripped to the same "
+                    f"path; protect {other.name} too, or do not strip it"
+                )
 
 
 def check_new_secret(view: View, secret: Secret) -> None:
     """Raise Invalid if `secret`, just stored, spoils the password or certificate of a route."""
     stack = secret.spec.labels.get(extension_labels.STACK)
     for service in view.find(Service, routed=True):
-        name = service.spec.labels.get(extension_labels.ROUTE_PASSWORD, "").strip()
-        found = resolve_secret(view, service, name) if not service.pending_delete else None
-        if found is not None and found.id == secret.id:
-            _check_password(service, found)
-        name = service.spec.labels.get(extension_labels.ROUTE_CERT, "").strip()
-        found = resolve_secret(view, service, name)
-        if found is not None and found.id == secret.id:
-            # The secret's own stack may change its hosts with it, and is checked after that.
-            _check_certificates(
-                view, (one for one in service_routes(service) if one.stack != stack)
-            )
+        for label in _labels_meaning(view, service, secret):
+            if label.option == extension_labels.ROUTE_PASSWORD:
+                _check_password(service, label.key, secret)
+            elif service.spec.labels.get(extension_labels.STACK, "") != stack:
+                # The secret's own stack may change its hosts with it, and is checked after that.
+                _check_certificates(view, service_routes(service))
 
 
-def _check_password(service: Service, secret: Secret) -> None:
+def _labels_meaning(
+    view: View, service: Service, secret: Secret
+) -> list[route_options.OptionLabel]:
+    """Return the labels by which the routes of `service` use `secret`."""
+    return [
+        label
+        for label in route_options.secret_references(service.spec.labels)
+        if (found := resolve_secret(view, service, label.text)) and found.id == secret.id
+        if not service.pending_delete
+    ]
+
+
+def _check_password(service: Service, label: str, secret: Secret) -> None:
     try:
         route_password.basic_auth_token(secret)
     except Invalid as error:
         raise Invalid(
-            f"label {extension_labels.ROUTE_PASSWORD} of {visibility.visible_name(service)}: "
-            "secret "
-            f"{secret.spec.name} is unusable: {error}"
+            f"label {label} of {visibility.visible_name(service)}: secret {secret.spec.name} is "
+            f"unusable: {error}"
         ) from error
 
 
@@ -209,7 +272,7 @@ def _check_redirects(others: Sequence[ServiceRoute], own: Sequence[ServiceRoute]
         ):
             host = target if visibility.is_visible(route.service) else "a host"
             raise Conflict(
-                f"label {extension_labels.ROUTE_REDIRECT} of "
+                f"label {route.label_of(extension_labels.ROUTE_REDIRECT)} of "
                 f"{visibility.visible_name(route.service)} leads to "
                 f"{host}, which is redirected itself; put another host first in "
                 f"{extension_labels.ROUTE}, or remove a redirect"
@@ -257,7 +320,8 @@ def _check_names(view: View, others: Iterable[ServiceRoute], own: Sequence[Servi
 def _check_certificates(view: View, own: Iterable[ServiceRoute]) -> None:
     read: dict[str, server_certificate.ServerCertificate] = {}
     for route in (route for route in own if route.cert):
-        what = f"label {extension_labels.ROUTE_CERT} of {visibility.visible_name(route.service)}"
+        label = route.label_of(extension_labels.ROUTE_CERT)
+        what = f"label {label} of {visibility.visible_name(route.service)}"
         secret = certificate_secret(view, route)
         if secret is None:
             raise Invalid(
@@ -308,23 +372,18 @@ def check_proxy_removal(view: View, service: Service) -> None:
 
 def has_fallback_secret(view: View, service: Service, secret: Secret) -> bool:
     """Whether the route labels that mean `secret`, STACK_NAME, would mean NAME without it."""
-    found = extensions.parse_stored(service.spec)
+    names = [label.text for label in route_options.secret_references(service.spec.labels)]
     return all(
         any(
             one.id != secret.id and visibility.is_visible(one)
             for one in view.find(Secret, name=name.lower())
         )
-        for name in (found.cert, found.password)
+        for name in names
         if resolve_secret(view, service, name) == secret
     )
 
 
 def services_using_secret(view: View, secret: Secret) -> list[Service]:
     """Return the services that have `secret` as the certificate or password of their routes."""
-    return [
-        service
-        for service in view.find(Service, routed=True)
-        for route in service_routes(service)[:1]
-        if secret
-        in (certificate_secret(view, route), resolve_secret(view, service, route.password))
-    ]
+    routed = view.find(Service, routed=True)
+    return [service for service in routed if _labels_meaning(view, service, secret)]

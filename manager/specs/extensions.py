@@ -6,7 +6,6 @@ An unknown label with this prefix is refused, because its user expects an effect
 import dataclasses
 import datetime as dt
 import difflib
-import math
 import re
 from collections.abc import Callable, Mapping
 from ipaddress import ip_network
@@ -16,8 +15,8 @@ from common.docker import value_syntax
 from common.errors import Invalid
 from common.model import extension_labels, route_label
 from common.model.service import ServiceSpec
-from common.protocol import route_settings
-from common.protocol.route_settings import RouteSettings
+from common.protocol import route_options
+from common.protocol.route_options import ServiceOptions
 from common.volumes import distributions
 from manager.specs import api_socket_labels, cron
 from manager.specs.constraint import ENGINE_LABEL, NODE_LABEL
@@ -136,14 +135,8 @@ class ServiceExtensions:
     - `stateful`: the label's value; `common/volumes/service_kind.py` decides, also without it
     - `data_version`: the major version of a database's files, after an upgrade in place
     - `replicated`: the group whose replicas copy each other, "on" or "" (`replication_groups.py`)
-    - `cert`: the secret with the certificate for `routes`; "" means one by ACME
-    - `redirect`: the hosts whose clients are sent to the first host of `routes`
-    - `strip`: whether tasks get requests without the path of their route
-    - `password`: the secret with the user and password that `routes` ask for
-    - `timeout_s`: how long a task may be silent during a request; 0 means the default
-    - `check`: the path whose status shows whether the routes work, or "off"
     - `trusted`: the addresses whose X-Forwarded-For the proxy believes
-    - `route_options`: the other labels of routes
+    - `options`: the options of `routes`
     """
 
     near: tuple[ServiceAffinity, ...] = ()
@@ -177,15 +170,13 @@ class ServiceExtensions:
     data_version: str = ""
     replicated: str = ""
     routes: tuple[route_label.Route, ...] = ()
-    cert: str = ""
-    redirect: tuple[str, ...] = ()
-    strip: bool = False
-    password: str = ""
-    timeout_s: int = 0
-    check: str = ""
-    page: str = ""
     trusted: tuple[str, ...] = ()
-    route_options: RouteSettings = RouteSettings()  # noqa: RUF009
+    options: ServiceOptions = ServiceOptions()  # noqa: RUF009
+
+    @property
+    def redirect(self) -> tuple[str, ...]:
+        """Return all hosts whose clients are sent to one of `routes`."""
+        return tuple(host for _, host in self.options.redirects())
 
 
 _NONE = ServiceExtensions()
@@ -214,19 +205,27 @@ def parse_labels(spec: ServiceSpec) -> ServiceExtensions:
 def _read(given: Mapping[str, str]) -> ServiceExtensions:
     values: dict[str, Any] = {}
     for name, text in given.items():
+        if route_options.split_key(name)[0] in route_options.LABELS:
+            continue
         if name not in _READERS:
-            near = difflib.get_close_matches(name[:80], _READERS, 1, 0.9)
-            known = f"those that begin with {extension_labels.PREFIX} are {', '.join(_READERS)}"
-            remedy = f"the most similar one is {near[0]}" if near else known
-            raise Invalid(f"label {name[:80]!r} is not known; {remedy}")
+            raise Invalid(f"label {name[:80]!r} is not known; {_unknown_label_remedy(name)}")
         field, reader = _READERS[name]
         values[field] = reader(name, text.strip())
     values["schedule"] = _schedule(values)
     values["autoscale"] = _autoscale(values)
     values["backup"] = _backup(values)
-    values["route_options"] = route_settings.parse(given)
+    values["options"] = route_options.parse(given, values.get("routes", ()))
     values.pop("api", None)  # `api_socket_labels.py` reads these labels
     return ServiceExtensions(**values)
+
+
+def _unknown_label_remedy(name: str) -> str:
+    if name.startswith(route_options.PREFIX):
+        return route_options.unknown_label_remedy(name)
+    known = (*_READERS, *route_options.LABELS)
+    if near := difflib.get_close_matches(name[:80], known, 1, 0.9):
+        return f"the most similar one is {near[0]}"
+    return f"those that begin with {extension_labels.PREFIX} are {', '.join(known)}"
 
 
 def validate_labels(spec: ServiceSpec) -> None:
@@ -462,14 +461,6 @@ def parse_backup_check(name: str, text: str) -> str:
     return text
 
 
-def parse_route_timeout(name: str, text: str) -> int:
-    """Parse the timeout of a route, and return it in seconds, rounded up. Raises Invalid."""
-    seconds = parse_duration_label(name, text).total_seconds()
-    if not 1 <= seconds <= 24 * 3600:
-        raise Invalid(f"label {name} = {text[:80]!r} is out of range; use 1s to 24h")
-    return math.ceil(seconds)
-
-
 def is_pack_strategy(name: str, text: str) -> bool:
     """Whether the strategy is "pack". Raises Invalid if it is unknown."""
     if text not in STRATEGIES:
@@ -635,14 +626,6 @@ _READERS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     extension_labels.DATA_VERSION: ("data_version", parse_data_version),
     extension_labels.REPLICATED: ("replicated", parse_group_name),
     extension_labels.ROUTE: ("routes", route_label.parse),
-    extension_labels.ROUTE_CERT: ("cert", parse_nonempty),
-    extension_labels.ROUTE_REDIRECT: ("redirect", route_label.parse_hosts),
-    extension_labels.ROUTE_STRIP: ("strip", parse_on_off),
-    extension_labels.ROUTE_PAGE: ("page", parse_nonempty),
-    extension_labels.ROUTE_PASSWORD: ("password", parse_nonempty),
-    extension_labels.ROUTE_TIMEOUT: ("timeout_s", parse_route_timeout),
-    extension_labels.ROUTE_CHECK: ("check", route_label.parse_check_path),
-    **dict.fromkeys(route_settings.LABELS, ("route_options", lambda *_: None)),  # see `_read`
     extension_labels.ROUTE_TRUSTED: ("trusted", parse_ip_ranges),
     extension_labels.OPEN_TO: ("open_to", parse_nonempty),
 }

@@ -9,6 +9,7 @@ from manager.store.view import View
 
 MAINTENANCE_PAGES = "0.6.0"  # first release whose proxies serve them
 ROUTE_SETTINGS = "0.6.0"  # first release that knows shoal.route.allow and so on
+NAMED_ROUTES = "0.7.0"  # first release that reads names of routes, and hosts beyond ASCII
 EXPIRY = "0.6.0"  # first release that stores `Stack.expiry`
 
 

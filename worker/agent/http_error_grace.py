@@ -19,7 +19,7 @@ def not_ready_cause(bad: BadResponse | None, waited_s: float, *, has_failed: boo
     text = f"{bad.text}, so the new task gets no requests"
     if waited_s < http_probe.grace_s(bad.status) and not has_failed:
         return Cause(Reason.AWAITING_RESPONSE, text)
-    hint = http_probe.if_intended(bad.status, has_stack=bad.has_stack)
+    hint = http_probe.if_intended(bad.status, has_stack=bad.has_stack, group=bad.group)
     return Cause(Reason.BAD_RESPONSE, f"{text}; {hint}")
 
 

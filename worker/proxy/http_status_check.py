@@ -35,6 +35,7 @@ class BadResponse(NamedTuple):
     status: int
     is_maintenance: bool = False
     has_stack: bool = False
+    group: str = ""  # see `Route`
 
 
 async def find_status_regression(
@@ -51,15 +52,15 @@ async def find_status_regression(
     hiccup of theirs would complete a release that was given up.
     """
 
-    async def check(route: RouteEntry, port: int) -> BadResponse | None:
+    async def check(route: RouteEntry, own: route_label.Route) -> BadResponse | None:
         if not (route.servers or has_failed):
             return None
-        got = await ask(route, server_name(address, port, route.options.settings.protocol))
+        got = await ask(route, server_name(address, own.port, route.options.settings.protocol))
         if got.is_healthy or not (has_failed or await _is_served(route, ask)):
             return None
         page = route.host + routes.health_check_path(route.path, route.check)
         text = http_probe.describe_status(page, got.status, is_loop=got.is_loop)
-        return BadResponse(text, got.status, got.is_maintenance, STACK in labels)
+        return BadResponse(text, got.status, got.is_maintenance, STACK in labels, own.group)
 
     found = await asyncio.gather(*(check(*one) for one in _targets(entries, address, labels)))
     return min(filter(None, found), key=lambda one: one.is_maintenance, default=None)
@@ -67,19 +68,19 @@ async def find_status_regression(
 
 def _targets(
     entries: Iterable[RouteEntry], address: str, labels: Mapping[str, str]
-) -> Iterator[tuple[RouteEntry, int]]:
-    """Yield the routes to try, each with the new task's port. Older tasks may have another."""
-    ports: dict[str, int] = {}
+) -> Iterator[tuple[RouteEntry, route_label.Route]]:
+    """Yield the routes to try, each as the new task has it. Older tasks may have other ports."""
+    listed: dict[str, route_label.Route] = {}
     with contextlib.suppress(Invalid):
-        ports = {one.name: one.port for one in route_label.parse(ROUTE, labels.get(ROUTE, ""))}
+        listed = {one.name: one for one in route_label.parse(ROUTE, labels.get(ROUTE, ""))}
     used: list[int] = []
     for route in sorted(entries, key=lambda route: (route.host, route.path)):
-        port = ports.get(route.host + route.path)
+        own = listed.get(route.host + route.path)
         # After a restart without a leader, the task is among the servers anyway.
         is_exempt = route.check == routes.CHECK_OFF or address in map(server_address, route.servers)
-        if port and not is_exempt and used.count(port) < http_probe.ROUTES_PER_PORT:
-            used.append(port)
-            yield route, port
+        if own and not is_exempt and used.count(own.port) < http_probe.ROUTES_PER_PORT:
+            used.append(own.port)
+            yield route, own
 
 
 async def _is_served(route: RouteEntry, ask: ProbeTask) -> bool:

@@ -18,11 +18,15 @@ def maps_for(
     routes: Mapping[str, RouteEntry], backends: Mapping[str, str]
 ) -> dict[str, dict[str, str]]:
     """Return the maps by name. Both arguments are by the names of the routes."""
-    pages = {route.service: page_file_name(route.page) for route in routes.values() if route.page}
+    pages = {
+        (route.service, route.page_name): page_file_name(route.page)
+        for route in routes.values()
+        if route.page
+    }
     maps: dict[str, dict[str, str]] = {name: {} for name in NAMES}
     for name, route in routes.items():
-        if route.service in pages:
-            maps[PAGES][backends[name]] = pages[route.service]
+        if page := pages.get((route.service, route.page_name)):
+            maps[PAGES][backends[name]] = page
         if route.maintenance is not None:
             maps[MAINTENANCE][backends[name]] = route.maintenance.digest
             maps[ALLOWED][backends[name]] = address_ranges.list_id(route.maintenance.allow)

@@ -15,6 +15,7 @@ from cli.waiting.certificates import (
     format_local_time,
     wait_for_certificates,
 )
+from common.model.route_label import normalize_host
 
 
 @click.group()
@@ -111,7 +112,7 @@ def renew(client: Client, detach: bool, host: str) -> None:
         return
 
     def is_it(one: CertificateJson) -> bool:
-        return bool(one["Host"] == host.lower().removesuffix("."))
+        return bool(one["Host"] == normalize_host(host))
 
     found = wait_for_certificates(
         client, lambda one: is_it(one) and one["State"] == "ordering", is_it

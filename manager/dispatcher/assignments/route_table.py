@@ -22,7 +22,7 @@ from common.model.cluster import Cluster
 from common.model.secret import Config, Secret
 from common.model.service import RouteMaintenance, Service, ServiceBaseline
 from common.model.task import Task
-from common.protocol import route_settings
+from common.protocol import route_options
 from common.protocol.route_table import (
     RELEASES_MAX,
     Maintenance,
@@ -35,22 +35,28 @@ from manager.dispatcher.assignments.endpoint_entries import has_endpoints, strip
 from manager.dispatcher.assignments.releases import by_release
 from manager.queries import route_password
 from manager.routes import baselines, error_page, maintenance, proxy_service
+from manager.routes.cookie_domains import cookie_domains
 from manager.routes.listing import ServiceRoute, service_routes
 from manager.specs import extensions, revisions
 from manager.specs.outdated_tasks import matches_spec
 
 LINGER_S = 5.0  # as long as an update watches its new tasks anyway
 SHORT_LINGER_S = 3.0  # if the task's successor may be waiting for it to stop
+_ROUTE = extension_labels.ROUTE
 
 TasksOfService = Callable[[str], Iterable[Task]]
+
+
+class _Listener(NamedTuple):
+    port: int
+    protocol: str
 
 
 class _Target(NamedTuple):
     """Where proxies reach a task."""
 
     address: str  # "": nowhere
-    ports: Mapping[str, int]  # by route, where they may differ from those of the service
-    protocol: str
+    listeners: Mapping[str, _Listener]  # by route, where they may differ from those of the service
 
 
 class RouteTable:
@@ -145,7 +151,7 @@ class RouteTable:
         elif any(current.id == config.id for current in self._configs.get(name, ())):
             del self._configs[name]
         for service_id, listed in self._routes.items():
-            if extension_labels.ROUTE_PAGE in listed[0].service.spec.labels:
+            if any(route.page for route in listed):
                 self._stale[service_id] = None
 
     def _put_maintenance(self, stored: RouteMaintenance, *, removed: bool) -> None:
@@ -202,7 +208,11 @@ class RouteTable:
             return None
         old = self._table
         if self._has_news:  # a secret may have changed
-            self._stale |= {id: None for id, found in self._routes.items() if found[0].password}
+            self._stale |= {
+                id: None
+                for id, listed in self._routes.items()
+                if any(route.password for route in listed)
+            }
         fresh = {id: self._entries(id) for id in self._stale}
         changed = {id: new for id, new in fresh.items() if new != old.routes.get(id, ())}
         certificates, renewed = old.certificates, {}
@@ -243,16 +253,21 @@ class RouteTable:
         of_releases = [
             [_target(service, task) for task in release] for release in releases[:RELEASES_MAX]
         ]
-        entries = [
-            self._with_maintenance(
-                route, self._entry(route, targets, of_releases, awaits_release=awaits)
-            )
-            for route in self._routes[service_id]
-        ]
-        page = error_page.choose_config(service.spec, lambda name: self._configs.get(name, ()))
-        if page is not None and not error_page.why_unusable(page):
-            entries[0] = replace(entries[0], page=page.spec.data)
+        listed = self._routes[service_id]
+        domains = cookie_domains(route.host for route in listed if route.settings.sticky)
+        entries, pages = [], set()
+        for route in listed:
+            entry = self._entry(route, targets, of_releases, domains, awaits_release=awaits)
+            if route.page not in pages:
+                pages.add(route.page)
+                entry = replace(entry, page=self._page(route))
+            entries.append(self._with_maintenance(route, entry))
         return tuple(entries)
+
+    def _page(self, route: ServiceRoute) -> bytes:
+        spec = route.service.spec
+        page = error_page.choose_config(spec, route.page, lambda name: self._configs.get(name, ()))
+        return b"" if page is None or error_page.why_unusable(page) else page.spec.data
 
     def _with_maintenance(self, route: ServiceRoute, entry: RouteEntry) -> RouteEntry:
         stored = self._maintenances.get(maintenance.maintenance_id(route.stack, route.host))
@@ -270,6 +285,7 @@ class RouteTable:
         route: ServiceRoute,
         targets: list[_Target],
         releases: Sequence[list[_Target]],
+        domains: Mapping[str, str],
         *,
         awaits_release: bool,
     ) -> RouteEntry:
@@ -295,6 +311,7 @@ class RouteTable:
             has_own_certificate=bool(route.cert),
             releases=tuple(_servers(route, release) for release in releases if servers),
             awaits_release=awaits_release and bool(servers),
+            page_name=route.page,
             options=RouteOptions(
                 redirect=route.redirect,
                 strips=route.strips,
@@ -303,6 +320,7 @@ class RouteTable:
                 digest=digest,
                 settings=route.settings,
                 check_digest=self._check_digest(route),
+                cookie_domain=domains.get(route.host, "") if route.settings.sticky else "",
             ),
         )
 
@@ -330,28 +348,44 @@ class RouteTable:
 
 
 def _servers(route: ServiceRoute, targets: Iterable[_Target]) -> tuple[str, ...]:
-    name = route.name
     servers = (
-        server_name(address, ports.get(name, route.port), protocol)
-        for address, ports, protocol in targets
+        server_name(address, *_listener(route, listeners))
+        for address, listeners in targets
         if address
     )
     return tuple(sorted(servers))
 
 
+def _listener(route: ServiceRoute, known: Mapping[str, _Listener]) -> _Listener:
+    """Return how a task takes the requests of `route`, which its release may not have had."""
+    if route.name in known:
+        return known[route.name]
+    at_port = (listener for listener in known.values() if listener.port == route.port)
+    return next(at_port, _Listener(route.port, route.settings.protocol))
+
+
 def _target(service: Service, task: Task) -> _Target:
     labels = _labels_of_program(service, task)
-    ports = {}
-    protocol = route_settings.HTTP
-    with contextlib.suppress(Invalid):
-        text = labels.get(extension_labels.ROUTE, "")
-        if text != service.spec.labels[extension_labels.ROUTE]:
-            ports = {
-                route.name: route.port for route in route_label.parse(extension_labels.ROUTE, text)
+    listeners = {}
+    if not _listens_alike(labels, service.spec.labels):
+        with contextlib.suppress(Invalid):
+            listed = route_label.parse(_ROUTE, labels.get(_ROUTE, ""))
+            options = route_options.parse(_listener_labels(labels), listed)
+            listeners = {
+                route.name: _Listener(route.port, options.of(route.group).settings.protocol)
+                for route in listed
             }
-        if (label := extension_labels.ROUTE_PROTOCOL) in labels:
-            protocol = route_settings.parse({label: labels[label]}).protocol
-    return _Target(_address(task), ports, protocol)
+    return _Target(_address(task), listeners)
+
+
+def _listens_alike(labels: Mapping[str, str], others: Mapping[str, str]) -> bool:
+    return labels == others or _listener_labels(labels) == _listener_labels(others)
+
+
+def _listener_labels(labels: Mapping[str, str]) -> dict[str, str]:
+    """Return the labels that say at which ports a program speaks which protocol."""
+    wanted = _ROUTE, extension_labels.ROUTE_PROTOCOL
+    return {key: text for key, text in labels.items() if route_options.split_key(key)[0] in wanted}
 
 
 def _address(task: Task) -> str:
@@ -365,9 +399,7 @@ def _address(task: Task) -> str:
 def _labels_of_program(service: Service, task: Task) -> Mapping[str, str]:
     """Return the labels with the last ports and protocol that were set for the task's program."""
     labels = task.service_annotations.labels
-    names = (extension_labels.ROUTE, extension_labels.ROUTE_PROTOCOL)
-    is_unchanged = all(labels.get(name) == service.spec.labels.get(name) for name in names)
-    if is_unchanged or matches_spec(task, service, service.spec):
+    if _listens_alike(labels, service.spec.labels) or matches_spec(task, service, service.spec):
         return service.spec.labels
     # A task keeps the labels of its creation, even if they were corrected afterwards.
     specs = (spec for _, spec in revisions.history(service) if matches_spec(task, service, spec))

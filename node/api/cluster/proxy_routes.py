@@ -4,6 +4,7 @@ from aiohttp import web
 
 from common.model.access_control import AccessRole
 from common.model.caller_context import acting_as, non_admin_caller
+from common.model.route_label import normalize_host
 from node.api.cluster.diagnosis import route_monitor
 from node.api.cluster.services import leading_manager
 from node.api.server import params
@@ -81,7 +82,7 @@ class ReverseProxyRoutes:
         from manager.queries.route_password import token_digest
         from manager.routes import maintenance
 
-        host = maintenance.normalize_host(request.match_info["host"])
+        host = normalize_host(request.match_info["host"])
         allow = maintenance.parse_allow(",".join(request.query.getall("allow", ())))
         store = leading_manager(self._daemon).store
         stored = await store.update(lambda tx: maintenance.begin(tx, host, allow))
@@ -90,7 +91,7 @@ class ReverseProxyRoutes:
     async def end_maintenance(self, request: web.Request) -> web.StreamResponse:
         from manager.routes import maintenance
 
-        host = maintenance.normalize_host(request.match_info["host"])
+        host = normalize_host(request.match_info["host"])
         await leading_manager(self._daemon).store.update(lambda tx: maintenance.end(tx, host))
         return await self._confirmations(host, "")
 

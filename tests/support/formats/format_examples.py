@@ -180,7 +180,9 @@ def read_labels(written: Json) -> Json:
         fields, zone = part["cron"]
         assert zone == "UTC"
         part["cron"] = _times_of(fields)
-    return read
+    # The releases have recorded the defaults of routes beside the other settings.
+    defaults = read["options"].pop("defaults")
+    return read | {"route_options": defaults.pop("settings")} | defaults
 
 
 def _times_of(fields: str) -> Json:

@@ -113,6 +113,12 @@ LABELS = {
     "shoal.route.log": "500ms",
     "shoal.route.trusted": "10.0.0.0/8",
 }
+NAMED_ROUTES = {
+    "shoal.route": "bücher.example:8000,admin=bücher.example/admin:8000",
+    "shoal.route.allow": "10.0.0.0/8",
+    "shoal.route.admin.allow": "off",
+    "shoal.route.admin.password": "login",
+}
 
 FORMATS: Formats = {
     # The managers' store and log
@@ -120,6 +126,7 @@ FORMATS: Formats = {
     "entry of the store": Example(examples.entry, examples.read_entry),
     "snapshot of the store": Example(examples.snapshot),
     "labels of services": Example(lambda: LABELS, examples.read_labels),
+    "labels of named routes": Example(lambda: NAMED_ROUTES, examples.read_labels),
     "label shoal.paths": dict[str, MountDecision],
     "label shoal.project_mounts": tuple[ProjectMount, ...],
     "archive of project files": Example(examples.project_archive, examples.read_project_archive),

@@ -88,10 +88,11 @@ async def test_a_removal_gives_a_name_no_foreign_meaning(api, is_previous):
 
 
 @pytest.mark.parametrize(("container", "status"), [(BIND, 403), ({}, 201)])
-async def test_only_who_could_deploy_a_service_chooses_its_password(api, container, status):
+@pytest.mark.parametrize("label", ["shoal.route.password", "shoal.route.x.password"])
+async def test_only_who_could_deploy_a_service_chooses_its_password(api, container, status, label):
     secret = {"Name": "pw", "Labels": {"shoal.open_to": "shop"}, "Data": encoded("ann:first")}
     await api.admin("POST", "/secrets/create", secret)
-    labels = {"shoal.route": "admin.test:80", "shoal.route.password": "pw"}
+    labels = {"shoal.route": "x=admin.test:80", label: "pw"}
     await create(api, service("shop_admin", labels=labels, **container))
     own = {"Name": "shop_pw", "Labels": {STACK: "shop"}, "Data": encoded("ci:second")}
     assert (await api.call("deploy", "POST", "/secrets/create", own))[0] == status
@@ -326,14 +327,15 @@ async def test_no_removal_chooses_the_job_of_an_admins_held_service(api):
     assert (await api.call("deploy", "DELETE", "/shoal/stacks/shop"))[0] < 300
 
 
-async def test_no_earlier_password_of_a_foreign_route_comes_back(api):
+@pytest.mark.parametrize("label", ["shoal.route.password", "shoal.route.x.password"])
+async def test_no_earlier_password_of_a_foreign_route_comes_back(api, label):
     def key(text):
         labels = {STACK: "shop", "shoal.open_to": "rival"}
         return {"Name": "shop_key", "Labels": labels, "Data": encoded(text)}
 
     path = "/secrets/shop_key/versions"
     await api.admin("POST", path, key("ann:changed"))
-    labels = {"shoal.route": "admin.test:80", "shoal.route.password": "shop_key"}
+    labels = {"shoal.route": "x=admin.test:80", label: "shop_key"}
     await create(api, service("rival_admin", "rival", labels))
     status, text = await api.call("deploy", "POST", path, key("ann:never shown"))
     assert (status, "protects a route of another stack" in text) == (403, True)

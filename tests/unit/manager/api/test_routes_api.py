@@ -42,12 +42,37 @@ def with_options(name: str, route: str, **options: str) -> ServiceSpec:
     return build.service(name, labels={"shoal.route": route} | labels).spec
 
 
+def named(
+    options: dict[str, str], route: str = "c.test:80,admin=c.test/admin:80", name: str = "t_a"
+) -> ServiceSpec:
+    return with_options(name, route, **options)
+
+
 def publishing(name: str, number: int, mode: str = "ingress") -> ServiceSpec:
     port = PortConfig(target_port=80, published_port=number, publish_mode=mode)
     return build.service(name, ports=[port]).spec
 
 
-_PIECES = ["a", "B", "-", ".", "/", ":", ",", "80", " ", "\n", "\r", ";", "#", "%[", "$", '"', "é"]
+_PIECES = [
+    "a",
+    "B",
+    "-",
+    ".",
+    "/",
+    ":",
+    ",",
+    "80",
+    " ",
+    "\n",
+    "\r",
+    ";",
+    "#",
+    "%[",
+    "$",
+    '"',
+    "é",
+    "=",
+]
 
 
 @given(st.lists(st.sampled_from(_PIECES), max_size=6), st.integers(0, 13))
@@ -59,7 +84,8 @@ def test_an_accepted_route_has_only_harmless_characters(pieces: list[str], at: i
         return
     for route in found:
         assert re.fullmatch(r"[a-z0-9][a-z0-9.-]*(/[\w.~-]+)*", route.name, re.ASCII)
-        assert parse("label", f"{route.name}:{route.port}") == (route,)
+        name = f"{route.group}=" if route.group else ""
+        assert parse("label", f"{name}{route.name}:{route.port}") == (route,)
 
 
 @pytest.mark.parametrize(
@@ -81,19 +107,42 @@ def test_an_accepted_route_has_only_harmless_characters(pieces: list[str], at: i
         ([routed("t_a", "*.a.test:80")], "overlaps with a route of service s_web"),
         ([with_options("t_a", "c.test:80", redirect="*.a.test")], "overlaps with"),
         ([with_options("t_a", "c.test:80", redirect="www.a.test")], "belongs to stack s"),
-        ([with_options("t_a", "c.test:80", redirect="d.test:80")], "redirect: 'd.test:80' is not"),
+        ([with_options("t_a", "c.test:80", redirect="d.test:80")], "'d.test:80' is not a host"),
         ([with_options("t_a", "c.test:80", redirect="c.test")], "name it once"),
         ([with_options("t_a", "*.c.test:80", redirect="c.test")], "put an exact name first"),
         ([with_options("t_a", "c.test/a:80", redirect="c.test")], "redirected itself"),
         ([with_options("t_a", "x.c.test/a:80", redirect="*.c.test")], "redirected itself"),
         ([with_options("t_a", "x.a.test:80", redirect="c.test", cert="s_tls")], "not c.test"),
         ([with_options("t_a", "c.test:80", strip="on")], "no route has a path"),
-        ([with_options("t_a", "c.test/a:80", strip="yes")], "strip = 'yes' is not known"),
-        ([with_options("t_a", "c.test:80", timeout="0s")], "timeout = '0s' is out of range"),
+        ([with_options("t_a", "c.test/a:80", strip="yes")], "strip = 'yes': use on or off"),
+        ([with_options("t_a", "c.test:80", timeout="0s")], "timeout = '0s': .* 1s to 24h"),
         ([with_options("t_a", "c.test:80", password="ann:pw")], "^(?!.*ann:pw).*is not found"),
         ([with_options("t_a", "c.test:80", password="s_tls")], "must have one line"),
         ([with_options("t_a", "c.test:80", headers="on")], "'shoal.route.headers' is not known"),
         ([build.service("t_a", labels={"shoal.route.password": "x"}).spec], "but no shoal.route"),
+        ([routed("t_a", "A.b=c.test:80")], "its name has"),
+        ([routed("t_a", "=c.test:80")], "its name has"),
+        ([routed("t_a", "\u200dé.test:80")], "no valid international name"),
+        ([routed("t_a", "x=www.a.test/admin:80")], "belongs to stack s"),
+        ([routed("t_a", "\uff57ww.a.test:80")], "belongs to stack s"),
+        ([named({"amin.log": "on"})], "no route has the name 'amin'; .*: admin$"),
+        ([named({"admin.pasword": "x"})], "similar one is shoal.route.admin.password"),
+        ([named({"password.admin": "x"})], "before the option: shoal.route.admin.password"),
+        ([named({"admin.trusted": "::/0"})], "'shoal.route.admin.trusted' is not known"),
+        ([named({"admin": "c.test/b:80"})], "write shoal.route.OPTION or shoal.route.NAME.OPTION"),
+        ([named({"admin.timeout": "off"})], "admin.timeout = 'off': .* 1s to 24h"),
+        ([named({"admin.hsts": "1d"})], "admin.hsts of t_a applies to a whole host"),
+        ([named({"cert": "s_tls", "admin.cert": "off"})], "admin.cert of t_a applies to a whole"),
+        ([named({"admin.password": "ann:pw"})], "^(?!.*ann:pw).*admin.password .* is not found"),
+        ([named({"admin.page": "none"})], "admin.page of t_a: its stack has no config"),
+        ([named({"admin.redirect": "www.a.test"})], "belongs to stack s"),
+        ([named({"admin.redirect": "d.test", "redirect": "d.test"})], "name it once"),
+        ([named({"admin.cert": "s_tls"}, "admin=c.test:80")], "admin.cert of .* not c.test"),
+        ([named({"x.strip": "on"}, "x=c.test:80,c.test/a:80")], "no route with the name x has"),
+        (
+            [named({"x.strip": "on", "y.allow": "::1"}, "x=c.test/v1:80,y=c.test/admin:80")],
+            "y.allow of t_a would not protect c.test/admin, because c.test/v1/admin is",
+        ),
         ([publishing("t_a", 80)], "t_a publishes port 80"),
         ([publishing("t_a", 443, "host")], "t_a publishes port 443"),
         ([build.service("t_a", networks=(NETWORK_NAME,)).spec], "only for services with"),
@@ -127,8 +176,11 @@ async def test_a_certificate_in_use_cannot_be_spoiled_or_removed(world: World, d
 @pytest.mark.parametrize(
     "data", [b"hunter2", b"a:hunter2\nb:c", b":hunter2", b"a:$apr1$hunter2$0123456789abcdefghijkl"]
 )
-async def test_a_password_in_use_cannot_be_spoiled_or_removed(world: World, data: bytes) -> None:
-    web = with_options("s_web", "a.test:80", password="login")
+@pytest.mark.parametrize("option", ["password", "admin.password"])
+async def test_a_password_in_use_cannot_be_spoiled_or_removed(
+    world: World, data: bytes, option: str
+) -> None:
+    web = named({option: "login"}, name="s_web")
     stack = StackSpec(name="s", services=(web,), secrets=(SecretSpec(name="s_login", data=b"a:b"),))
     await world.api.stacks.deploy(stack)
     bad = SecretSpec(name="s_login", data=data)
@@ -205,6 +257,55 @@ async def test_newer_routes_wait_for_all_nodes(world: World) -> None:
     with pytest.raises(Conflict, match=r"need release 0\.6\.0 on all managers"):
         await services.update("web", web.version.index, spec)
     await services.update("web", web.version.index, routed("web", "b.test:80"))
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        named({"admin.allow": "::1"}),
+        routed("t_a", "bücher.test:80"),
+        named({"redirect": "bücher.test"}, "c.test:80"),
+    ],
+)
+async def test_new_forms_wait_for_all_nodes(world: World, spec: ServiceSpec) -> None:
+    services, node = world.api.services, build.node("n1")
+    old = replace(node.description, engine=EngineDescription(engine_version="0.6.0"))
+    made = await services.create(spec)
+    await world.put(replace(node, description=old))
+    made = await services.update("t_a", made.version.index, made.spec)
+    before = named({"allow": "::1"}, "xn--bcher-kva.test:80,\xa0c.test:80")
+    made = await services.update("t_a", made.version.index, before)
+    with pytest.raises(Conflict, match=r"install release 0\.7\.0 on n1"):
+        await services.update("t_a", made.version.index, spec)
+    await services.remove("t_a")
+    with pytest.raises(Conflict, match=r"install release 0\.7\.0 on n1"):
+        await world.api.stacks.deploy(StackSpec(name="t", services=(spec,)))
+
+
+@pytest.mark.parametrize(
+    ("route", "options"),
+    [
+        ("x=c.test/v1:81,y=c.test/admin:80", {"x.strip": "on", "y.allow": "::1"}),
+        ("x=c.test/v1:80,y=c.test/admin:80", {"strip": "on", "y.allow": "::1"}),
+        ("x=c.test/v1:80,y=c.test/admin:80", {"x.strip": "on", "allow": "::1"}),
+        ("x=c.test:80,x=c.test/a:80,d.test:80", {"x.hsts": "1d"}),
+    ],
+)
+async def test_options_may_differ_where_they_can(
+    world: World, route: str, options: dict[str, str]
+) -> None:
+    await world.api.services.create(named(options, route))
+
+
+async def test_the_list_shows_the_options_of_each_route(world: World) -> None:
+    options = {"log": "on", "allow": "::1", "admin.allow": "off", "admin.protocol": "gRPC"}
+    await world.api.services.create(named(options | {"admin.check": "off"}))
+    view = world.store.view()
+    site, admin = route_statuses(view, all_routes(view))
+    assert (site.options, site.check) == ({"log": "on", "allow": "::1"}, "")
+    assert admin.options == {"log": "on", "allow": "off", "protocol": "grpc"}
+    assert (admin.check, admin.group) == ("off", "admin")
+    assert "shoal.route.admin.check" in admin.if_intended(has_stack=False)
 
 
 async def test_allowed_addresses_wait_for_all_nodes(world: World) -> None:
@@ -305,10 +406,14 @@ async def test_a_route_that_the_proxy_lacks_is_an_error(world: World) -> None:
     assert (problem.severity, problem.text) == ("error", "does not answer at a.test")
 
 
-@pytest.mark.parametrize("option", ["password", "cert"])
+@pytest.mark.parametrize("option", ["password", "cert", "x.password", "x.cert"])
 async def test_the_secret_of_a_route_can_become_external(world: World, option: str) -> None:
-    stacks, secrets, data = world.api.stacks, world.api.secrets, {"cert": GOOD}.get(option, b"a:b")
-    web = with_options("s_web", "www.a.test:80", **{option: "key"})
+    stacks, secrets, data = (
+        world.api.stacks,
+        world.api.secrets,
+        GOOD if "cert" in option else b"a:b",
+    )
+    web = with_options("s_web", "x=www.a.test:80", **{option: "key"})
     without = StackSpec(name="s", services=(web,))
     await stacks.deploy(replace(without, secrets=(SecretSpec(name="s_key", data=data),)))
     with pytest.raises(Conflict, match="s_key is in use by service s_web"):

@@ -87,7 +87,8 @@ def test_contradictory_near_and_apart_labels_are_refused() -> None:
         ("shoal.lossgrace", "the most similar one is shoal.loss_grace$"),
         ("shoal.route.pasword", "the most similar one is shoal.route.password$"),
         ("shoal.routes", "the most similar one is shoal.route$"),
-        ("shoal.route.headers", "those that begin with shoal. are .*shoal.route.strip"),
+        ("shoal.route.headers", "write shoal.route.OPTION or .* strip"),
+        ("shoal.headers", "those that begin with shoal. are .*shoal.route.strip"),
     ],
 )
 def test_an_unknown_shoal_label_is_refused(name: str, remedy: str) -> None:

@@ -63,6 +63,9 @@ ESCAPES = [
     ({"labels": {"shoal.route": "rival.test/admin:80"}}, "in use by another service"),
     ({"labels": {"shoal.route": "a.test:80", "shoal.route.redirect": "rival.test"}}, "in use by"),
     ({"labels": {"shoal.route": "a.test:80", "shoal.route.password": "rival_key"}}, "not found"),
+    ({"labels": {"shoal.route": "x=rival.test/admin:80"}}, "in use by another service"),
+    ({"labels": {"shoal.route": "x=a.test:80", "shoal.route.x.redirect": "rival.test"}}, "in use"),
+    ({"labels": {"shoal.route": "x=a.test:80", "shoal.route.x.cert": "rival_key"}}, "not found"),
     ({"task": {"LogDriver": {"Name": "syslog"}}}, "log driver syslog"),
     (on("host"), "network host"),
     (on("bridge"), "network bridge"),
@@ -82,6 +85,10 @@ HARMLESS = [
     {"labels": {
         "shoal.route": "a.test/a:80,*.a.test:80", "shoal.route.redirect": "b.test",
         "shoal.route.strip": "on", "shoal.route.password": "key", "shoal.route.timeout": "1h",
+    }},
+    {"labels": {
+        "shoal.route": "c.test:80,x=c.test/x:80", "shoal.route.password": "key",
+        "shoal.route.x.password": "off", "shoal.route.x.protocol": "grpc",
     }},
     {"CapabilityDrop": ["ALL"], "CapabilityAdd": ["CAP_NET_BIND_SERVICE", "chown"]},
     time_zone(), {"Sysctls": {"kernel.shmmax": "1000000", "fs.mqueue.msg_max": "20"}},

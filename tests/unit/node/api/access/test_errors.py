@@ -18,6 +18,7 @@ def requests(other):
         service(**on(f"{other}_net", f"{other}_net")),
         service(labels=ROUTE | {"shoal.route.cert": f"{other}_key"}),
         service(labels=ROUTE | {"shoal.route.password": f"{other}_key"}),
+        service(labels={"shoal.route": "x=a.test:80", "shoal.route.x.password": f"{other}_key"}),
         service(f"{other}_web"),
     ):
         yield "/services/create", spec

@@ -76,14 +76,15 @@ async def test_maintenance_outlives_its_service_but_not_its_stack(api):
     assert stored(api) == []
 
 
-async def test_a_page_is_a_small_text_of_the_same_stack(api):
+@pytest.mark.parametrize("label", ["shoal.route.page", "shoal.route.x.page"])
+async def test_a_page_is_a_small_text_of_the_same_stack(api, label):
     def config(name: str, stack: str) -> Config:
         labels = {"com.docker.stack.namespace": stack}
         return Config(id=name, spec=ConfigSpec(name=name, labels=labels, data=b"<p>Sorry"))
 
     async def name_page(name: str) -> tuple[int, str]:
         service = await api.admin("GET", "/services/shop_web")
-        service["Spec"]["Labels"]["shoal.route.page"] = name
+        service["Spec"]["Labels"] |= {"shoal.route": "x=shop.test:80", label: name}
         path = f"/services/shop_web/update?version={service['Version']['Index']}"
         return await api.call("deploy", "POST", path, service["Spec"])
 
@@ -96,7 +97,7 @@ async def test_a_page_is_a_small_text_of_the_same_stack(api):
     for data in (b"a" * (PAGE_BYTES_MAX + 1), "<p>".encode("utf-16"), b"a\0"):
         body = {"Data": base64.b64encode(data).decode()}
         status, text = await api.call("deploy", "POST", "/configs/shop_sorry/versions", body)
-        assert (status, "shoal.route.page" in text) == (400, True), text
+        assert (status, label in text) == (400, True), text
     status, text = await api.call("deploy", "DELETE", "/configs/shop_sorry")
     assert (status, "in use" in text) == (400, True), text
     assert api.store.view().find(Service, name="shop_web")
