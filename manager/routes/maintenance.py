@@ -15,6 +15,7 @@ from common.audit_context import current_audit_context
 from common.errors import Invalid, NotFound
 from common.model.caller_context import non_admin_caller
 from common.model.node import Node
+from common.model.routes import wildcard_for_host
 from common.model.service import RouteMaintenance
 from common.model.task import Task, TaskState
 from common.protocol import route_settings
@@ -98,6 +99,10 @@ def _visible_routes(view: View, host: str) -> list[ServiceRoute]:
 def _no_route(view: View, host: str) -> NotFound:
     if any(route.host == host for route in all_routes(view)):
         current_audit_context().aimed_at = host
+    elif _visible_routes(view, wildcard := wildcard_for_host(host)):
+        return NotFound(
+            f"{host[:260]!r} has no route of its own; name '{wildcard}', for all its hosts"
+        )
     return NotFound(
         f"no route has the host {host[:260]!r}; name one without scheme, port or path, from: "
         "shoal route ls"

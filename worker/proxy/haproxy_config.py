@@ -19,6 +19,7 @@ from worker.proxy import (
     maintenance_maps,
     maintenance_rules,
     option_rules,
+    sticky_rules,
 )
 from worker.proxy.haproxy_state import (
     CRT_LIST,
@@ -291,7 +292,7 @@ def render_files(
         defaults = "plain" if kind == PLAIN else "special"
         for backend in (f"{kind}{number}" for number in range(size)):
             lines.append(f"backend {backend} from {defaults}")
-            lines += option_rules.backend_lines(kind)
+            lines += sticky_rules.backend_lines(kind)
             lines += compression.backend_lines(kind)
             if backend in pages:
                 lines.append(maintenance_rules.error_rules(pages[backend]))

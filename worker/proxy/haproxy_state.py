@@ -39,8 +39,11 @@ SPARE_MIN = {PLAIN: 50, SPECIAL: 20, "z": 10, "c": 5, "b": 5}  # each takes 10 K
 # The maps from a special backend to its options
 OPTION_MAPS = (
     *("wildcard", "redirect", "prefix", "timeout", "secret", "guard"),
-    *("allow", "check", "rate", "sticky", "hsts", "log"),
+    *("allow", "check", "rate", "sticky", "cookie", "domain", "hsts", "log"),
 )
+COOKIE = "shoal-task"  # see `sticky_rules.py`
+COOKIE_BYTES = 8
+TASKS = "tasks"  # the map from VALUE/BACKEND to the server that a cookie with this value means
 PASSWORDS = "passwords"  # the map from the id of a secret to its digest; no `HAProxyState` has it
 # The map from a backend with several releases to PAUSE or "now", and /ADDRESS:PORT for each one
 RELEASES = "releases"
@@ -115,7 +118,7 @@ def initial_state(wanted: DesiredRoutes) -> HAProxyState:
         backends={},
         services={},
         servers={},
-        maps={name: {} for name in (*_BY_BACKEND, "routes", "wildcard-routes")},
+        maps={name: {} for name in (*_BY_BACKEND, TASKS, "routes", "wildcard-routes")},
         certificates={},
     )
     state = _with_routes(empty, wanted, ())
@@ -242,10 +245,13 @@ def _setting_values(route: RouteEntry, settings: RouteSettings) -> dict[str, str
     if settings.allow:
         values["allow"] = address_ranges.list_id(settings.allow)
     if limit := settings.rate_limit:
-        # All routes of a service share one count.
-        values["rate"] = f"{limit.period_s}/{limit.requests}/{_short_digest(route.service)}"
+        # The routes that have their limit from the same label share one count.
+        counter = _short_digest(f"{route.service} {limit.group}")
+        values["rate"] = f"{limit.period_s}/{limit.requests}/{counter}"
     if settings.sticky:
         values["sticky"] = route.path or "/"
+        values["cookie"] = f"{COOKIE}-{_short_digest(route.service)[:8]}"
+        values["domain"] = route.options.cookie_domain
     if settings.hsts_s is not None:
         values["hsts"] = str(settings.hsts_s)
     if settings.log_ms is not None:
@@ -336,10 +342,25 @@ def _add_route(
     state.maps[table][key] = backend
     for table, value in values.items():
         state.maps[table][backend] = value
+    state.maps[TASKS].update(_task_entries(state, backend))
+
+
+def _task_entries(state: HAProxyState, backend: str) -> dict[str, str]:
+    """Return the entries of the map TASKS for `backend`."""
+    cookie = state.maps["cookie"].get(backend)
+    if cookie is None:
+        return {}
+    entries = {}
+    for server in (*state.servers[backend], *state.avoided.get(backend, ())):
+        digest = hashlib.sha256((server_address(server) + cookie).encode()).digest()
+        entries[f"{digest[:COOKIE_BYTES].hex().upper()}/{backend}"] = server
+    return entries
 
 
 def _remove_route(state: HAProxyState, name: str) -> None:
     backend = state.backends.pop(name)
+    for key in _task_entries(state, backend):
+        del state.maps[TASKS][key]
     table, key = _map_entry(name)
     del state.services[name], state.servers[backend], state.maps[table][key]
     state.avoided.pop(backend, None)
@@ -389,7 +410,7 @@ def commands_for_update(
     `draining` are the servers that get no requests, but could not be deleted yet.
     """
     # A backend has its options from before its first request until after its last.
-    lasting = (address_ranges.MAP, *OPTION_MAPS, *maintenance_maps.NAMES)
+    lasting = (address_ranges.MAP, TASKS, *OPTION_MAPS, *maintenance_maps.NAMES)
     both = {name: old.maps[name] | new.maps[name] for name in lasting}
     secrets = set(old.maps["secret"].values())
     for id, digest in wanted.passwords.items():

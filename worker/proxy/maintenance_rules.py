@@ -35,9 +35,11 @@ _MARKS = {502: routes.NO_RESPONSE, 503: routes.NO_TASK, 504: routes.NO_RESPONSE}
 # other requests need no rule for it.
 CHOOSE_BACKEND = f"""\
   acl closed var(txn.backend),map({map_file_path(maps.MAINTENANCE)}),set-var(txn.pass) -m found
+  acl closed var(txn.host),map({map_file_path(maps.MAINTENANCE)}),set-var(txn.pass) -m found
   acl has_pass req.hdr({routes.MAINTENANCE_HEADER}),sha2,hex,secure_memcmp(txn.pass) -m bool
   acl has_digits '{address_ranges.VISITOR_DIGITS},set-var(txn.digits)' -m found
   acl visitor_passes {option_rules.in_ranges(maps.ALLOWED)}
+  acl visitor_passes {option_rules.in_ranges(maps.ALLOWED, by="txn.host")}
   use_backend maintenance if closed !token !has_pass !has_digits
   use_backend maintenance if closed !token !has_pass !visitor_passes"""
 

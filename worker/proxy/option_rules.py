@@ -5,14 +5,11 @@ take the visitor's address from X-Real-IP, which the frontends always set, becau
 of `file_requests.py` has no connection to the visitor.
 """
 
-from collections.abc import Iterator
-
 from common.model.routes import CHECK_HEADER, MARK, NOT_ALLOWED, TOO_MANY
 from common.protocol.route_settings import PERIODS_S
 from worker.proxy import address_ranges
-from worker.proxy.haproxy_state import STICKY, map_file_path
+from worker.proxy.haproxy_state import map_file_path
 
-COOKIE = "shoal-task"
 _CLIENTS_MAX = 50_000  # in each table of rates; a full one takes 10 MB, and forgets its oldest
 
 
@@ -20,10 +17,11 @@ def _option(name: str) -> str:
     return f"var(txn.backend),map({map_file_path(name)})"
 
 
-def in_ranges(list_map: str) -> str:
-    """Return the criterion that txn.digits is in the list that this map names for the backend."""
+def in_ranges(list_map: str, by: str = "txn.backend") -> str:
+    """Return the criterion that txn.digits is in the list that this map names for `by`."""
     ranges = map_file_path(address_ranges.MAP)
-    return f"{_option(list_map)},concat(:,txn.digits),map_beg({ranges}) -m found"
+    list_id = f"var({by}),map({map_file_path(list_map)})"
+    return f"{list_id},concat(:,txn.digits),map_beg({ranges}) -m found"
 
 
 TABLES = "\n".join(
@@ -77,17 +75,3 @@ LOG_RULES = f"""\
   http-request set-var(txn.due) date(0,ms),add(txn.slow) if routed logged
   http-request set-log-level notice if {{ var(txn.slow) -m int 0 }}
   http-response set-log-level notice if {{ date(0,ms),sub(txn.due) ge 0 }}"""
-
-
-def backend_lines(kind: str) -> Iterator[str]:
-    """Yield the settings that HAProxy cannot take from a map, for a backend of this kind."""
-    if kind in STICKY:
-        # The value is a hash of the task's address, so each node calculates the same.
-        yield f"  cookie {COOKIE} insert indirect nocache httponly dynamic"
-        yield f"  dynamic-cookie-key {COOKIE}"
-        # Services that share a host must not overwrite each other's cookie.
-        yield f"  http-after-response set-var(txn.scope) {_option('sticky')}"
-        yield (
-            f"  http-after-response replace-header Set-Cookie '^({COOKIE}=[^;]*; path=)/(.*)' "
-            r"'\1%[var(txn.scope)]\2'"
-        )

@@ -19,15 +19,15 @@ import pytest
 from msgspec.structs import replace
 
 from common.model import routes
-from common.model.base import Annotations, Object
+from common.model.base import Object
 from common.model.certificates import ACCOUNT_ID, PROBE_PATH, AcmeAccount
 from common.model.secret import Secret, SecretSpec
 from common.model.service import RouteMaintenance, Service
-from common.model.task import NetworkAttachment, Task
 from lab.api import wait_until
 from lab.routes import certificate
 from manager.routes import proxy_service, status
 from manager.routes.listing import service_routes
+from tests.integration.routes.local_tasks import task_at
 from tests.support import build
 from tests.support.fakes.memory_proposer import memory_store
 from tests.support.local_proxy import PROGRAM, LocalProxy, echo_server, routed
@@ -101,24 +101,11 @@ def visitor(addresses: str) -> dict[str, str]:
     return {"X-Forwarded-For": addresses}
 
 
-def task_at(address: str, service: Service, image: str = "") -> Task:
-    """Return a task of `service`; with `image`, one of another release."""
-    task = build.task(build.service(image=image) if image else service, id=address)
-    attachment = NetworkAttachment(network_id=routes.NETWORK_ID, addresses=(f"{address}/8",))
-    return replace(
-        task,
-        service_id=service.id,
-        spec_version=None,
-        service_annotations=Annotations(labels=service.spec.labels),
-        networks_attachments=(attachment,),
-    )
-
-
-def leaders_check(service: Service, *others: Object) -> status.RouteStatus:
+def leaders_check(service: Service, *others: Object, number: int = 0) -> status.RouteStatus:
     async def check() -> status.RouteStatus:
         store = memory_store()
         await store.update(lambda tx: list(map(tx.put, (build.cluster(), service, *others))))
-        [route] = status.route_statuses(store.view(), service_routes(service))
+        route = status.route_statuses(store.view(), service_routes(service))[number]
         return await status.probe_route(store.view(), "127.0.0.1", route)
 
     return asyncio.run(check())
@@ -246,7 +233,7 @@ def test_a_visitor_stays_with_its_task(proxy: LocalProxy, files: int) -> None:
     proxy.put(web)
     first = proxy.get("a.test/app")
     cookie, _, attributes = first.headers["Set-Cookie"].partition("; ")
-    assert attributes == "path=/app; HttpOnly"
+    assert (cookie.partition("=")[0], attributes) == ("shoal-task", "path=/app; HttpOnly")
     for _ in range(2):  # a new process has no more in common with this one than another node
         assert {proxy.get("a.test/app", {"Cookie": cookie}).body for _ in range(6)} == {first.body}
         proxy.put(anew=True)
@@ -386,6 +373,33 @@ def test_requests_and_checks_speak_the_protocol_of_the_task(
     [route] = proxy.routes_of("web")
     check = http_status_check.probe_task(0, route, route.servers[0], secure=False)
     assert asyncio.run(check).status == 200
+
+
+def test_a_grpc_port_works_beside_an_http_port(
+    proxy: LocalProxy, ports: Mapping[str, int], port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    listed = f"a.test:{port},rpc=a.test/pkg.Service:{ports['grpc']}"
+    web = routed("web", {"": listed, "rpc.protocol": "grpc"})
+    proxy.put(web)
+    assert proxy.get("a.test").seen["port"] == port
+    assert proxy.get("a.test/pkg.Service/Call", method="POST").body.startswith(b"2.0")
+    monkeypatch.setattr(routes, "PORTS", proxy.ports)
+    assert [leaders_check(web, number=number).status for number in (0, 1)] == [200, 200]
+    kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
+    monkeypatch.setattr(http_status_check, "_socket", lambda _: socket.socket(type=kind))
+    for route in proxy.routes_of("web"):
+        check = http_status_check.probe_task(0, route, route.servers[0], secure=False)
+        assert asyncio.run(check).status == 200
+
+
+def test_old_tasks_keep_the_protocol_of_each_route(proxy: LocalProxy) -> None:
+    old = routed("web", {"": "a.test:80,rpc=b.test:81", "rpc.protocol": "grpc"})
+    listed = "a.test:80,x=b.test:82,x=renamed.test:81,x=new.test:83"
+    new = routed("web", {"": listed, "x.protocol": "grpcs"})
+    proxy.serving["web"] = [task_at("127.0.0.3", old, "old")]
+    proxy.put(new)
+    servers = [route.servers[0].partition(":")[2] for route in proxy.routes_of("web")]
+    assert servers == ["80", "81:grpc", "81:grpc", "83:grpcs"]
 
 
 def test_old_tasks_keep_their_protocol_during_a_release(

@@ -2,6 +2,7 @@
 
 import base64
 import json
+from urllib.parse import quote
 
 import pytest
 from msgspec.structs import replace
@@ -11,6 +12,7 @@ from common.model.node import EngineDescription, Node
 from common.model.secret import Config, ConfigSpec
 from common.model.service import RouteMaintenance, Service
 from common.protocol.usage_history import RouteTraffic
+from common.version import VERSION
 from manager.routes import maintenance
 from manager.routes.error_page import PAGE_BYTES_MAX
 from tests.support import build
@@ -21,7 +23,7 @@ PATH = "/shoal/routes/shop.test/maintenance"
 async def set_releases(api, nodes: str) -> None:
     def write(tx) -> None:
         for cluster in tx.find(Cluster):
-            tx.put(replace(cluster, release="0.6.0"))
+            tx.put(replace(cluster, release=max(nodes, "0.6.0")))
         for node in tx.find(Node):
             engine = EngineDescription(engine_version=nodes)
             tx.put(replace(node, description=replace(node.description, engine=engine)))
@@ -37,6 +39,14 @@ async def read_nothing(nodes):
 async def _upgraded(api) -> None:
     await set_releases(api, "0.6.0")
     api.daemon.manager.route_counters = read_nothing
+
+
+async def set_route(api, text: str) -> None:
+    await set_releases(api, VERSION)
+    service = await api.admin("GET", "/services/shop_web")
+    service["Spec"]["Labels"]["shoal.route"] = text
+    path = f"/services/shop_web/update?version={service['Version']['Index']}"
+    await api.admin("POST", path, service["Spec"])
 
 
 def stored(api) -> list[tuple[str, tuple[str, ...]]]:
@@ -58,6 +68,33 @@ async def test_a_role_switches_its_own_hosts_and_the_audit_log_has_that(api):
     log = (await api.call("view", "GET", "/shoal/audit"))[1]
     assert "192.0.2.1/32" in log
     assert token not in log
+
+
+@pytest.mark.parametrize(
+    ("route", "named", "host"),
+    [
+        ("x=*.a.test/app", "*.A.test", "*.a.test"),
+        ("a.test/one:80,a.test/two", "a.test.", "a.test"),
+        ("bücher.test", "xn--bcher-kva.test", "xn--bcher-kva.test"),
+        ("*.xn--bcher-kva.test", "*.BÜCHER.test", "*.xn--bcher-kva.test"),
+    ],
+)
+async def test_each_form_of_route_can_be_listed_closed_and_opened(api, route, named, host):
+    await set_route(api, f"{route}:80")
+    path = f"/shoal/routes/{quote(named, safe='')}/maintenance"
+    assert (await api.admin("POST", path))["Host"] == host
+    listed = await api.admin("GET", "/shoal/routes?stack=shop")
+    assert {(one["Host"], "MaintenancePage" in one) for one in listed} == {(host, True)}
+    await api.admin("DELETE", path)
+    assert stored(api) == []
+
+
+async def test_a_name_of_a_wildcard_leads_to_the_wildcard(api):
+    await set_route(api, "*.a.test:80")
+    path = "/shoal/routes/x.a.test/maintenance"
+    status, text = await api.call("deploy", "POST", path)
+    assert (status, "name '*.a.test'" in text) == (404, True)
+    assert "*" not in (await api.call("deploy", "POST", path, stacks=("rival",)))[1]
 
 
 @pytest.mark.parametrize("allow", ["office", "10.0.0.1/8", "fe80::1%25eth0", "::1," * 101])
@@ -89,6 +126,7 @@ async def test_a_page_is_a_small_text_of_the_same_stack(api, label):
         return await api.call("deploy", "POST", path, service["Spec"])
 
     configs = config("shop_sorry", "shop"), config("rival_sorry", "rival")
+    await set_releases(api, VERSION)
     await api.store.update(lambda tx: [tx.put(each) for each in configs])
     status, text = await name_page("rival_sorry")
     assert (status, "its stack has no config" in text) == (400, True), text
