@@ -106,6 +106,13 @@ class DelayedStops:
         sent = 0 if node is None else node.sent
         return sent if self._assignments.is_subscribed(node_id) else sent + 1
 
+    def is_behind(self, node_id: str, sequence: int) -> bool:
+        """Whether the node is connected, and has yet to apply this assignment in its kernel."""
+        node = self._nodes.records.get(node_id)
+        if node is None or self._nodes.connection(node_id) is None:
+            return False
+        return node.applied < sequence
+
     def has_routes(self, node_id: str, sequence: int) -> bool:
         """Whether the node has confirmed that its proxy has the routes of this assignment."""
         node = self._nodes.records.get(node_id)

@@ -52,6 +52,7 @@ class Confirmations(Protocol):
     """What the nodes have applied. See `manager/dispatcher/delayed_stops.py`."""
 
     def last_sent(self, node_id: str) -> int: ...
+    def is_behind(self, node_id: str, sequence: int) -> bool: ...
     def has_routes(self, node_id: str, sequence: int) -> bool: ...
     def has_old_tasks_in_rotation(self, service_ids: Container[str]) -> bool: ...
 
@@ -154,15 +155,20 @@ class RouteMonitor:
         return self._changed_at.get(service_id, -math.inf)
 
     async def wait_for_switch(self, service_ids: Collection[str]) -> None:
-        """Wait until no request meets the earlier tasks or labels of these services."""
+        """Wait until no request meets the earlier tasks, labels or ports of these services."""
         times = [self._settled_at[id] for id in service_ids if id in self._settled_at]
         await asyncio.sleep(max(max(times, default=0) - loop_time(), 0))
         nodes = self._confirmations
         if nodes is None:
             return
-        proxy = self._asked_proxy(self._store.view()) if times else None
+        view = self._store.view()
+        proxy = self._asked_proxy(view) if times else None
         # Later assignments do not count: in a busy cluster, some is always on its way.
         sequence = nodes.last_sent(proxy.id) if proxy is not None else 0
+        if _publishes_ports(view, service_ids):  # their pages are asked at this node
+            own_sequence = nodes.last_sent(self._own_id)
+            while nodes.is_behind(self._own_id, own_sequence):  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_S)
         while True:
             has_routes = proxy is None or nodes.has_routes(proxy.id, sequence)
             if has_routes and not nodes.has_old_tasks_in_rotation(service_ids):
@@ -403,6 +409,11 @@ class RouteMonitor:
                 tx.delete(ServiceBaseline, id)
             saved[id] = answers
         return saved
+
+
+def _publishes_ports(view: View, service_ids: Iterable[str]) -> bool:
+    services = (view.get(Service, id) for id in service_ids)
+    return any(service.endpoint.ports for service in services if service is not None)
 
 
 def _is_failure(route: RouteStatus) -> bool:

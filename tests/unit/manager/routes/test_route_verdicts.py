@@ -53,6 +53,7 @@ class Site:
         self.delay_s = 0.0
         self.requests = 0
         self.lags = False  # whether the proxy has yet to load its routes
+        self.has_ports = True  # whether the leader's node has applied the published ports
         self.serves_old_tasks = False
         self.listeners = OPEN
         self._number = 0
@@ -69,6 +70,9 @@ class Site:
 
     def last_sent(self, node_id) -> int:
         return 1
+
+    def is_behind(self, node_id, sequence) -> bool:
+        return not self.has_ports
 
     def has_routes(self, node_id, sequence) -> bool:
         return not self.lags
@@ -97,7 +101,7 @@ class Site:
 
     async def get(self, connect, origin, *_, **__) -> ProbeResponse:
         is_published = origin.endswith(":8080")
-        if is_published and self.listeners != OPEN:
+        if is_published and (self.listeners != OPEN or not self.has_ports):
             raise ConnectionRefusedError
         if not (is_published or origin.endswith(self.host)):
             return ProbeResponse(200)
@@ -366,6 +370,19 @@ async def test_a_published_web_server_is_judged_like_a_route(site, before, after
     site.requests = 0
     assert await site.severities() == []
     assert site.requests == (after not in (500, "no-http"))
+
+
+async def test_a_first_deployment_ends_only_when_the_leader_s_node_has_its_port(site: Site) -> None:
+    site.has_ports = False
+    assert await site.deploy([OPEN, 200], "api") is VerdictState.UNVERIFIED
+    asyncio.get_running_loop().call_later(20, setattr, site, "has_ports", True)
+    assert await site.deploy([OPEN, 200], "api") is VerdictState.READY
+    assert await site.deploy([OPEN, 403], "api") is VerdictState.FAILED
+
+
+async def test_a_route_does_not_wait_for_the_published_ports_of_others(site: Site) -> None:
+    site.has_ports = False
+    assert await site.deploy(200) is VerdictState.READY
 
 
 async def test_the_answer_that_no_compare_gives_up_is_not_learned_again(site: Site) -> None:
