@@ -31,6 +31,7 @@ EXAMPLES = {
     "service ps": "shoal service ps --filter desired-state=running web",
     "stack deploy": "shoal stack deploy -f compose.yaml -f production.yaml shop",
     "stack plan": "shoal stack plan -f compose.yaml shop",
+    "stack inspect": "shoal stack inspect shop",
     "stack ps": "shoal stack ps shop",
     "stack services": "shoal stack services shop",
     "stack run": "shoal stack run shop db psql -h db -U shop",

@@ -11,7 +11,7 @@ from common.protocol.api_socket import DOCKER_SOCKETS, NODE_SOCKET
 from common.release_versions import is_older
 
 # On a stack whose bridge networks have become attachable with the grant
-_ATTACHABLE = "x-shoal.attachable"
+ATTACHABLE = "x-shoal.attachable"
 _ATTACHABLE_RELEASE = "0.6.0"  # managers before it cannot change that setting of a network
 
 
@@ -62,9 +62,9 @@ def make_bridges_attachable(stack: Spec, project: Project, deployed: DeployedSta
         return
     if is_older(deployed.release, _ATTACHABLE_RELEASE):
         return
-    if _ATTACHABLE not in deployed.labels and any(map(_has_grant, deployed.services.values())):
+    if ATTACHABLE not in deployed.labels and any(map(_has_grant, deployed.services.values())):
         return
-    stack["Labels"] = stack.get("Labels", {}) | {_ATTACHABLE: "on"}
+    stack["Labels"] = stack.get("Labels", {}) | {ATTACHABLE: "on"}
     decided = _decided_networks(stack["Name"], project)
     for network in stack["Networks"]:
         if network["Name"] not in decided:

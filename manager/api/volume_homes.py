@@ -50,7 +50,7 @@ class VolumeHomes:
     def list(self) -> Sequence[VolumeHomeInfo]:
         """Return the home of each volume for each of its services, sorted by these."""
         view = self._store.view()
-        return [home for record in records.list_all(view) for home in _describe_homes(view, record)]
+        return [home for record in records.list_all(view) for home in describe_homes(view, record)]
 
     async def set(self, volume: str, node: str, source: str = "") -> None:
         """Let the services of `volume` use the files that `node` has. Their tasks go there.
@@ -168,7 +168,7 @@ def _concerned(
     return used[0].node_id if source else "", services
 
 
-def _describe_homes(view: View, record: VolumeRecord) -> Iterator[VolumeHomeInfo]:
+def describe_homes(view: View, record: VolumeRecord) -> Iterator[VolumeHomeInfo]:
     used = records.copies_in_use(view, record)
     homes = {user: copy for copy in reversed(used) for user in copy.users or ("",)}
     # A copy keeps the users that have since got another volume, as after a rename.

@@ -129,6 +129,11 @@ def as_stack(view: View, spec: ServiceSpec) -> StackSpec | None:
     return None
 
 
+def known_databases(view: View, stack: str) -> dict[str, list[DatabaseFiles]]:
+    """Return the files with which a deployment compares its servers, by their volumes."""
+    return _Comparison(view, StackSpec(name=stack), {}).databases_by_volume()
+
+
 def record_versions(tx: Tx, stack: str) -> None:
     """Store the versions of its databases with the volumes of `stack`, before that is removed."""
     if any(is_older(cluster.release, _RELEASE) for cluster in tx.all(Cluster)):

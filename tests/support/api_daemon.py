@@ -122,6 +122,7 @@ def manager_on(store: Any, ids: IdGenerator) -> Any:
         node_pressure={},
         route_monitor=monitor,
         route_traffic=_no_usage,
+        route_counters=_no_usage,
         is_leader=True,
         leader_address="",
         wait_leader=_at_once,

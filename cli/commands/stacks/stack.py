@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 _COMMANDS = {
     "cp": "stacks.stack_cp",
     "exec": "stacks.stack_exec:exec_in_stack",
+    "inspect": "stacks.stack_inspect",
     "port-forward": "stacks.stack_port_forward:port_forward",
     "reset-password": "stacks.stack_passwords:reset_password",
     "restart": "stacks.stack_exec",

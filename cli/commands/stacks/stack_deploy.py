@@ -216,11 +216,12 @@ def plan(client: Client, /, verbose: bool, as_json: bool, **options: Any) -> Non
     """Show what `stack deploy` would change.
 
     Lists what would be created, changed, removed and lost, and on which nodes the tasks would run.
-    Builds nothing, but names the services that would be built. The exit code is 1 if the
-    deployment is known to fail.
+    Builds nothing, but names the services that would be built. For a new stack, it also shows what
+    `stack inspect` will. The exit code is 1 if the deployment is known to fail.
     """
     from cli.commands.stacks.stack_project import ProjectOptions, load_stack
     from cli.deploy import consent, preflight, stack_images
+    from cli.output.views.stack_decisions import format_decisions
 
     loaded = load_stack(
         client, ProjectOptions(**options), is_plan=True, quiet=as_json, verbose=verbose
@@ -251,6 +252,8 @@ def plan(client: Client, /, verbose: bool, as_json: bool, **options: Any) -> Non
         show_object_changes(answer["Parts"], "Nothing differs", verbose=verbose)
         for name, reason in stateful.items():
             click.echo(fmt.replace_control_chars(f"{name} is stateful, by {reason}"))
+        if decisions := answer.get("Decisions"):
+            click.echo(f"\n{format_decisions(stack.spec['Name'], decisions)}\n")
         show_plan(answer["Plan"], "table")
         consent.show_losses(losses, keeps_env=loaded.keeps_env)
     preflight.raise_for_problems(answer)

@@ -414,3 +414,13 @@ export interface Covered {
 }
 
 export type Verdict = "ready" | "waiting" | "failed" | "unverified";
+
+/** A remembered value or a guess of a stack. `Service` is empty if it is about the whole stack. */
+export interface StackDecision {
+  Service: string;
+  Kind: string;
+  Subject: string;
+  Value: string;
+  Source: string;
+  Override: string;
+}

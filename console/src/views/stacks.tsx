@@ -12,6 +12,7 @@ import { Deployments, useHistory } from "../parts/deployments";
 import { counted } from "../parts/format";
 import { useLoaded } from "../parts/load";
 import { RouteLinks } from "../parts/route_links";
+import { StackDecisions } from "../parts/stack_decisions";
 import { StackEditor } from "../parts/stack_editor";
 import { StackHealth, troubleOf } from "../parts/stack_health";
 import { StackRollback } from "../parts/stack_rollback";
@@ -134,6 +135,9 @@ export function Stack({ name }: { name: string }): JSX.Element {
       <Backups stack={name} />
       {data !== undefined && history.data !== undefined && (
         <Deployments history={history.data} onRollback={mayDeploy ? (to) => setRollback({ to }) : undefined} />
+      )}
+      {data !== undefined && may("view", name) && (
+        <StackDecisions stack={name} when={[newest?.Number, newest?.State, ...rows.map((row) => row.UpdatedAt)].join()} />
       )}
       {all !== undefined && mayDeploy && (
         <StackEditor

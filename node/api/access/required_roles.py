@@ -25,6 +25,7 @@ _VIEW = """
     GET /shoal/diagnosis/{name}, GET /shoal/incidents, GET /shoal/node-resources,
     GET /shoal/usage-history, GET /shoal/route-traffic, GET /shoal/certificates,
     GET /shoal/stacks/{name}/deployments, GET /shoal/stacks/{name}/deployments/{number},
+    GET /shoal/stacks/{name}/decisions,
     GET /shoal/acme, GET /shoal/volume-homes, GET /shoal/volumes, GET /shoal/audit,
     GET /shoal/backups, GET /shoal/backups/versions
 """

@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Any
 from aiohttp import web
 from msgspec.structs import replace
 
+from common.cpu_offload import run_cpu_bound
 from common.docker.image_reference import is_shared_image
 from common.errors import Conflict, Forbidden, Invalid, NotFound, NotSupported
 from common.model.base import to_builtins
-from common.model.caller_context import non_admin_caller
+from common.model.caller_context import acting_as, non_admin_caller
 from common.model.deployment import RUNNING, DeploymentRequest, Loss, RollbackRequest
 from common.model.stack import StackObjectChange, StackSpec
 from node.api.cluster import data_loss_warnings, spec_validation
@@ -41,6 +42,7 @@ class StackRoutes:
         return [
             Route("GET", "/shoal/stacks", self.list_stacks, on_leader=True, stale=True),
             Route("GET", one, self.inspect, on_leader=True, stale=True),
+            Route("GET", f"{one}/decisions", self.list_decisions, on_leader=True),
             Route("POST", one, self.deploy, on_leader=True),
             Route("DELETE", one, self.remove, on_leader=True),
             # Not stale: clients wait for the outcome, and refuse to overtake other deployments.
@@ -73,6 +75,22 @@ class StackRoutes:
                 stacks.get_copyable_variables(name) or stacks.get_with_variables(name)
             )
         return json_response(stacks.get_earlier_release(name, _number(request.query["deployment"])))
+
+    async def list_decisions(self, request: web.Request) -> web.StreamResponse:
+        """Return what a stack remembers, and what was guessed for it."""
+        from manager.inspection.inspect_stack import inspect_stack  # only managers need it
+
+        manager = leading_manager(self._daemon)
+        stack = manager.api.stacks.get(request.match_info["name"])
+        view = manager.store.view()
+        with acting_as(None):
+            whole = manager.store.view()
+        reports = dict(manager.resource_reports)
+        steps = len(stack.source) + 500 * stack.services + 100 * len(reports)
+        decisions = await run_cpu_bound(
+            steps, lambda: inspect_stack(view, whole, stack.name, reports)
+        )
+        return json_response({"Name": stack.name, "Decisions": decisions})
 
     async def deploy(self, request: web.Request) -> web.StreamResponse:
         """Create or update a stack, so that it matches the request's body.
@@ -130,17 +148,30 @@ class StackRoutes:
         return {"Parts": parts, "Plan": shown, "Warnings": warnings}
 
     async def _review(self, proposal: "Proposal") -> dict[str, Any]:
-        """Return the plan and the losses of a deployment or a rollback."""
-        deployments = leading_manager(self._daemon).api.deployments
+        """Return the plan and the losses of a deployment or a rollback.
+
+        For a new stack, also return its decisions.
+        """
+        from manager.inspection.inspect_stack import inspect_stack  # only managers need it
+        from manager.queries.stacks import stack_names
+
+        manager = leading_manager(self._daemon)
+        deployments = manager.api.deployments
+        name = proposal.spec.name
+        is_new = name not in stack_names(manager.store.view())
         losses: list[Loss] = []
+        of_new_stack: dict[str, object] = {}
 
         def change(tx: "Tx") -> Sequence[StackObjectChange]:
             result = deployments.dry_run(tx, proposal)
             losses.extend(result.losses)
+            if is_new:
+                visible = manager.store.visible_view(tx)
+                of_new_stack["Decisions"] = inspect_stack(visible, tx, name, {})
             return result.parts
 
         plan = await self._plan(change, proposal.spec if proposal.target is None else None)
-        return plan | {"Losses": _to_json(losses)}
+        return plan | {"Losses": _to_json(losses)} | of_new_stack
 
     async def _prepare(self, request: web.Request, asked: DeploymentRequest) -> "Proposal":
         await _check(self._daemon, request, asked.stack)

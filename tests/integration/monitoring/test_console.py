@@ -341,6 +341,18 @@ def test_a_stack_shows_its_deployments_and_goes_back_after_a_failed_one(page, ma
     expect(page.locator(".by-hand")).to_contain_text(re.compile("since deployment 3.*site_web"))
 
 
+def test_a_stack_shows_what_it_remembers_and_what_was_guessed(page):
+    go(page, "stacks/shop")
+    table = page.get_by_role("table", name="decisions for shop_db")
+    expect(table.get_by_role("row", name="home shop_data")).to_contain_text(
+        re.compile("m1.*shoal volume move shop_data NODE")
+    )
+    go(page, "stacks")
+    page.route("**/stacks/shop/decisions", lambda route: route.fulfill(status=404))
+    go(page, "stacks/shop")
+    expect(page.locator(".decisions")).to_contain_text("needs release 0.7.0")
+
+
 def test_incidents_lead_to_their_logs_and_nodes_show_their_disks(page):
     go(page, "overview")
     expect(page.get_by_role("img", name=re.compile(r"Disk: \d")).first).to_be_visible()

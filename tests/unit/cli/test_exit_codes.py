@@ -48,7 +48,7 @@ _LISTS = (
     r"GET /(services|tasks|nodes|secrets|configs|containers/json|.*/history)(\?|$)|DELETE /images/"
 )
 _ANSWER = OBJECT | {"Volumes": [], "Steps": [], "Parts": [], "Counts": {}, "StatusCode": 0}
-_ANSWER |= {"Descriptor": {"digest": f"sha256:{'a' * 64}"}}
+_ANSWER |= {"Decisions": [], "Descriptor": {"digest": f"sha256:{'a' * 64}"}}
 _VERDICT = {"Verdict": "ready", "Services": [{"Verdict": "ready", "Status": "converged"}]}
 _STAT = base64.b64encode(json.dumps(DIRECTORY).encode())
 _OK = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n"

@@ -47,6 +47,8 @@ from manager.audit.storage import read_records
 from manager.ca import certificates, join_tokens
 from manager.deployments import contents
 from manager.force_new_cluster import load_stored_state
+from manager.inspection.inspect_stack import inspect_stack
+from manager.queries.stacks import stack_names
 from manager.raft.keyring import Keyring, KeyWrapper, key_wrapper_for
 from manager.raft.message import Member
 from manager.raft.storage import FileStorage
@@ -210,6 +212,14 @@ async def test_a_maintenance_can_be_read(release: Path, state: Path) -> None:
     seen = [(item.id, item.host, item.stack, item.allow, len(item.token)) for item in stored]
     expected = [("shop/shop.test", "shop.test", "shop", ("192.0.2.0/24",), 32)]
     assert seen == (expected if release in RELEASES[5:] else [])
+
+
+async def test_stacks_can_be_inspected(state: Path) -> None:
+    view = await stored_objects(state)
+    for service in view.find(Service):
+        if stack := service.spec.labels.get("com.docker.stack.namespace"):
+            rows = inspect_stack(view, view, stack, {})
+            assert any(row["Service"] == service.spec.name for row in rows)
 
 
 @pytest.mark.parametrize("release", RELEASES[3:], ids=lambda path: path.name)
@@ -454,6 +464,13 @@ async def test_the_origins_of_variables_and_the_options_can_be_read(project: Pat
         "TOKEN": ("site/app.env", "user:root"),
     }
     assert stack.inputs.options.files == ("compose.yaml",)
+
+
+@pytest.mark.parametrize("release", RELEASES[4:], ids=lambda path: path.name)
+async def test_the_stacks_of_a_project_can_be_inspected(project: Path) -> None:
+    view = await stored_objects(project)
+    rows = [row for name in stack_names(view) - {""} for row in inspect_stack(view, view, name, {})]
+    assert {"variables", "path", "role", "image", "restart"} <= {row["Kind"] for row in rows}
 
 
 @pytest.mark.parametrize("release", RELEASES[5:], ids=lambda path: path.name)

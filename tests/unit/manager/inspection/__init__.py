@@ -1,0 +1,1 @@
+"""Tests `manager.routes`."""

@@ -1,0 +1,173 @@
+"""Fails if a stack stores something that `stack inspect` neither shows, nor leaves out on purpose.
+
+For a new field, kind of object or label, add a decision to manager/inspection/ and name its kind
+in SHOWN. Or say in LEFT_OUT why nobody needs it in order to predict a deployment.
+"""
+
+import ast
+import re
+import typing
+
+import msgspec
+
+from common.compose.renamed_volumes import VolumeRename
+from common.compose.stack_labels import MountDecision
+from common.model.base import Annotations, Object
+from common.model.deployment import Deployment
+from common.model.project_mounts import ProjectMount
+from common.model.service import RouteMaintenance, Service, ServiceBaseline
+from common.model.stack import Stack
+from common.model.volume import VolumeRecord
+from manager.deployments.contents import DeploymentContents
+from manager.store.tables import KINDS
+from tests.support.paths import ROOT
+from tests.unit.import_graph import sources
+from tests.unit.manager.inspection.project import decision_calls
+
+# Stored objects, and what is packed into their fields and labels
+ROOTS = (
+    Stack, Service, ServiceBaseline, RouteMaintenance, Deployment, VolumeRecord,
+    DeploymentContents, MountDecision, VolumeRename, ProjectMount,
+)  # fmt: skip
+
+# The kind of decision -> what it shows. The fields of a struct in such a field count, too.
+SHOWN = {
+    "option": """StackInputs.options ContentOptions.files ContentOptions.env_files
+        ContentOptions.profiles ContentOptions.build_all ContentOptions.keeps_other_services""",
+    "variables": """Stack.inputs StackInputs.files StackInputs.project_files StackInputs.shell
+        EnvFile.path EnvFile.variables EnvVariable.name EnvVariable.is_pinned EnvVariable.source
+        EnvVariable.stored_by""",
+    "fixed variable": "StackInputs.fixed",
+    "build variables": "StackInputs.build_variables",
+    "not approved": "StackInputs.untrusted StackInputs.untrusted_paths ContentOptions.is_untrusted",
+    "rights of the file": "StackInputs.limited_to",
+    "path": """shoal.paths MountDecision.kind MountDecision.source MountDecision.subpath
+        MountDecision.node MountDecision.is_file MountDecision.choice MountDecision.stated""",
+    "mounted files": """Stack.file_origins FileOrigins.has_git FileOrigins.in_git
+        FileOrigins.inherited FileOrigins.senders""",
+    "rename": "x-shoal.renamed_volumes VolumeRename.old VolumeRename.source VolumeRename.subpath",
+    "key": "x-shoal.untranslated",
+    "Docker's socket": "shoal.docker_socket",
+    "networks": "x-shoal.attachable",
+    "expiry": "Stack.expiry StackExpiry.at StackExpiry.volumes",
+    "maintenance": "RouteMaintenance.host RouteMaintenance.stack RouteMaintenance.allow",
+    "notes": "Deployment.notes",
+    "stateful": "Service.image_env shoal.program",
+    "image": "shoal.sources x-shoal.pull_policy x-shoal.pulled_at",
+    "replicas": """Service.autoscale AutoscaleStatus.replicas AutoscaleStatus.message
+        DeploymentContents.unnumbered DeploymentContents.keep_scale""",
+    "writes beside": "shoal.volumes.with",
+    "home": "VolumeRecord.home",
+    "data version": """VolumeRecord.databases DatabaseFiles.service DatabaseFiles.program
+        DatabaseFiles.version DatabaseFiles.distribution""",
+    "anonymous volume": """Service.anonymous_volumes AnonymousVolume.target AnonymousVolume.name
+        AnonymousVolume.is_mounted VolumeRecord.anonymous_path shoal.anonymous""",
+    "host name": "Service.hostname",
+    "must answer": "ServiceBaseline.answers",
+    "registry login": "Service.credentials PullCredentials.repository",
+    "last run": "Service.run_skipped",
+}
+
+# The reason -> what it is for. A struct in such a field is left out as a whole.
+LEFT_OUT = {
+    "it is a secret, or would confirm a guessed one": """EnvVariable.text PullCredentials.auth
+        RouteMaintenance.token StackInputs.build_digests MountDecision.consent""",
+    "`stack config` prints the file": """Stack.source StackInputs.template StackInputs.directory
+        StackInputs.scopes""",
+    "its name, and its labels, which are listed one by one": "Stack.spec",
+    "the file states it": "x-shoal.no_network",
+    "it is only in requests": "EnvFile.sources",
+    "the stack is removed by then; `stack env ls` lists the variables": """Stack.leftover
+        StackExpiry.is_over""",
+    "`not approved` has its result for the caller": "StackInputs.approvals",
+    "it only helps to count the time that `expiry` shows": """StackExpiry.created_at
+        StackExpiry.left_s""",
+    "it is about single files, which are secrets; `stack plan` names each that is at stake": """
+        FileOrigins.checkouts MountDecision.ignored ProjectMount.removed""",
+    "it only carries out what `path` or `rename` shows": """shoal.project_mounts MountDecision.parts
+        ProjectMount.kind ProjectMount.target ProjectMount.source ProjectMount.read_only
+        ProjectMount.secrets ProjectMount.is_extended VolumeRename.is_file""",
+    "a volume obeys a choice of --conflict once": "ProjectMount.choices",
+    "it only ties a shown value to its files or its replica": """DatabaseFiles.subpath
+        DatabaseFiles.directory DatabaseFiles.is_configured DatabaseFiles.generation
+        AnonymousVolume.slot shoal.renewed""",
+    "`service inspect` and `service history` show it": """Service.spec Service.previous_spec
+        Service.spec_version Service.previous_spec_version Service.endpoint Service.update_status
+        Service.job_status Service.revision Service.revisions AutoscaleStatus.at
+        AutoscaleStatus.replicas_before""",
+    "it is the state of work in progress": """Service.pending_delete Service.volume_move
+        Service.prepared_run""",
+    "it is the record of one deployment, for `stack history` and rollbacks": """Deployment.stack
+        Deployment.number Deployment.state Deployment.packed Deployment.files Deployment.images
+        Deployment.steps Deployment.by Deployment.via Deployment.limited_to Deployment.message
+        Deployment.request_id Deployment.rollback_on_failure Deployment.no_compare
+        Deployment.rollback_to Deployment.rolled_back_by Deployment.finished_at
+        Deployment.failed_at Deployment.error Deployment.failed_task DeploymentContents.stack
+        DeploymentContents.parts DeploymentContents.author""",
+    "it is about a volume's copies, which outlive the stack: see `volume homes`": """
+        VolumeRecord.copies VolumeRecord.key VolumeRecord.generation VolumeRecord.latest
+        VolumeRecord.is_shared VolumeRecord.together VolumeRecord.moved_from VolumeRecord.owner""",
+    "it has a command of its own": """Task Network Secret Config ClusterVolume Certificate Alert
+        Incident AuditPage BackupStatus VolumeOutcome""",
+    "it belongs to the cluster or a node": """Cluster Node Access AccessRoot AcmeAccount BackupPlan
+        ContainerAttachment shoal.upgrade x-shoal.finish_for""",
+    "only earlier releases write it": "VolumeHome ServiceSize",
+    "it is on a helper job or a container": "shoal.backup.of shoal.run.of shoal.health.late",
+    "users set it on a cluster volume": "shoal.volume_id",
+    "it is no label": "shoal.invalid shoal.sock",
+}
+
+
+def names(table):
+    return [name for text in table.values() for name in text.split()]
+
+
+def structs_in(annotation):
+    if isinstance(annotation, type) and issubclass(annotation, msgspec.Struct):
+        yield annotation
+    for argument in typing.get_args(annotation):
+        yield from structs_in(argument)
+
+
+def fields_of(struct):
+    for field in msgspec.structs.fields(struct):
+        if not (issubclass(struct, Object) and field.name in Object.__struct_fields__):
+            name = f"{struct.__name__}.{field.name}"
+            yield name
+            for inner in structs_in(field.type) if name not in names(LEFT_OUT) else ():
+                yield from fields_of(inner)
+
+
+def written_labels():
+    """Return Shoal's labels in the product, except those that the manual offers to users."""
+    texts = {
+        node.value
+        for package in ("cli", "common", "manager", "node")
+        for path in sources(package)
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Constant) and isinstance(node.value, str)
+    }
+    labels = {text for text in texts if re.fullmatch(r"(x-)?shoal(\.[a-z_]+)+", text)}
+    page = (ROOT / "docs/reference/service-labels.md").read_text()
+    offered = set(re.findall(r"`(shoal[a-z_.]+)", "".join(re.findall(r"^\|.*?\|", page, re.M))))
+    return {label for label in labels - offered if not label.startswith("shoal.route.")}
+
+
+def test_all_that_a_stack_stores_is_shown_or_left_out_with_a_reason():
+    stored = {name for root in ROOTS for name in fields_of(root)}
+    stored |= {kind.type.__name__ for kind in KINDS if kind.type not in ROOTS}
+    stored |= written_labels()
+    listed = names(SHOWN) + names(LEFT_OUT)
+    assert stored - set(listed) == set(), __doc__
+    assert sorted(listed) == sorted(stored), "remove what is no longer stored, or listed twice"
+
+
+def test_what_is_called_shown_has_its_decision():
+    assert SHOWN.keys() <= {kind for kind, _ in decision_calls()}
+
+
+def test_a_new_field_is_noticed():
+    class Newer(Annotations, frozen=True, kw_only=True):
+        stack: Stack | None = None
+
+    assert {"Newer.stack", "StackExpiry.at", "EnvVariable.text"} <= set(fields_of(Newer))
