@@ -17,7 +17,7 @@ from cli.commands.stacks.stack_deployments import (
     waiting_options,
 )
 from cli.commands.stacks.stack_mount_paths import path_options
-from cli.flags.option_groups import combine_options
+from cli.flags.option_groups import GroupedCommand, combine_options, option_group
 from cli.flags.resolve_image import resolve_option
 from cli.output import format as fmt
 from cli.output.command_helpers import OutputFormat, pass_client
@@ -35,33 +35,36 @@ from common.reason_codes import Reason
 if TYPE_CHECKING:
     from cli.commands.stacks.stack_project import LoadedStack
 
+_IMAGES = "Images and builds"
+_SPECIAL = "Previews and Docker's socket"
+
 # The fields of `ProjectOptions`
 _project_options = combine_options(
     compose_options.file_options,
-    compose_options.overwrite_option,
-    compose_options.reset_env_option,
-    compose_options.keep_env_option,
-    compose_options.env_from_option,
-    compose_options.trust_option,
-    compose_options.build_option,
-    compose_options.pull_option,
-    compose_options.images_from_option,
-    compose_options.socket_option,
-    path_options,
-    rename_option,
-    conflict_option,
-    resolve_option,
     compose_options.prune_option,
+    option_group(
+        "Stored variables",
+        compose_options.keep_env_option,
+        compose_options.overwrite_option,
+        compose_options.reset_env_option,
+        compose_options.env_from_option,
+        compose_options.trust_option,
+    ),
+    option_group("Mounted files and volumes", path_options, rename_option, conflict_option),
+    option_group(
+        _IMAGES,
+        resolve_option,
+        compose_options.images_from_option,
+        compose_options.build_option,
+        compose_options.pull_option,
+    ),
+    option_group(_SPECIAL, compose_options.socket_option),
     click.argument("name", metavar="[STACK]", required=False),
 )
 
 
-@click.command()
+@click.command(cls=GroupedCommand)
 @_project_options
-@compose_options.accept_option
-@compose_options.expires_option
-@click.option("--rebuild", is_flag=True, help="Build even if no source has changed.")
-@click.option("--no-cache", is_flag=True, help="Like --rebuild, and run every step again.")
 @click.option(
     "-m",
     "--message",
@@ -73,21 +76,31 @@ _project_options = combine_options(
     is_flag=True,
     help="If the deployment fails, go back to the last good one. The exit code is still 1.",
 )
-@compose_options.no_compare_option
-@click.option(
-    "--with-registry-auth",
-    is_flag=True,
-    help="Let the nodes use your registry credentials to pull the images.",
+@compose_options.accept_option
+@option_group(
+    _IMAGES,
+    click.option("--rebuild", is_flag=True, help="Build even if no source has changed."),
+    click.option("--no-cache", is_flag=True, help="Like --rebuild, and run every step again."),
+    click.option(
+        "--with-registry-auth",
+        is_flag=True,
+        help="Let the nodes use your registry credentials to pull the images.",
+    ),
 )
-@waiting_options
-@click.option(
-    "--format",
-    "output",
-    type=OutputFormat("text"),
-    default="text",
-    metavar="text|json|TEMPLATE",
-    help="Print only the result of --json, or a Go template of it, such as "
-    "'{{.Deployment.Number}}' (default: text).",
+@option_group(_SPECIAL, compose_options.expires_option)
+@option_group(
+    "Waiting and output",
+    compose_options.no_compare_option,
+    waiting_options,
+    click.option(
+        "--format",
+        "output",
+        type=OutputFormat("text"),
+        default="text",
+        metavar="text|json|TEMPLATE",
+        help="Print only the result of --json, or a Go template of it, such as "
+        "'{{.Deployment.Number}}' (default: text).",
+    ),
 )
 @pass_client
 def deploy(
@@ -207,7 +220,7 @@ def _build(
     )
 
 
-@click.command()
+@click.command(cls=GroupedCommand)
 @_project_options
 @compose_options.verbose_option
 @click.option("--json", "as_json", is_flag=True, help="Print the plan as JSON.")

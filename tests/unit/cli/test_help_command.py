@@ -1,9 +1,13 @@
-"""Tests that `shoal help` only shows help."""
+"""Tests that `shoal help` only shows help, and that long help has groups."""
 
+import re
 import subprocess
 import sys
 
 import pytest
+from click.testing import CliRunner
+
+from cli.main import shoal
 
 
 @pytest.mark.parametrize(("command", "rest"), [("run", "nginx"), ("service create", "-d web sh")])
@@ -17,3 +21,12 @@ def test_help_ignores_the_arguments_of_a_command(tmp_path, command, rest):
         check=True,
     )
     assert f" {command} [OPTIONS]" in done.stdout
+
+
+@pytest.mark.parametrize("command", ["deploy", "plan"])
+def test_the_help_of_a_deployment_begins_with_few_options(command):
+    text = CliRunner().invoke(shoal, ["stack", command, "--help"]).output
+    first, *others = re.split(r"^\S.*:\n", text.partition("Options:\n")[2], flags=re.M)
+    assert "--file" in first
+    assert len(re.findall(r"^  -", first, re.M)) <= 8
+    assert len(others) >= 4
