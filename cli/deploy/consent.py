@@ -1,4 +1,4 @@
-"""Prints the list of losses, and gets the yes for it."""
+"""Prints the list of losses, and asks for confirmation."""
 
 import sys
 from collections.abc import Mapping, Sequence
@@ -12,7 +12,7 @@ from common.model.deployment import Loss
 
 _LISTED_MAX = 10  # of the losses that have the same remedy
 _ACCEPT = "--accept-losses"
-_TITLE = "This needs a yes:"
+_TITLE = "This needs confirmation:"
 
 
 def losses_in(answer: Mapping[str, Any]) -> list[Loss]:
@@ -69,12 +69,12 @@ def confirm(
 
 
 def _accepting_flags(*, keeps_env: bool) -> str:
-    """A yes ends a remembered --keep-env, and would also cover variables that were not listed."""
+    """Accepting ends a remembered --keep-env, and would also cover unlisted variables."""
     return f"{_ACCEPT} --keep-env" if keeps_env else _ACCEPT
 
 
 def _avoid(losses: Sequence[Loss], flags: str) -> bool:
-    """If none of `losses` needs a yes, print what happens instead, and return True.
+    """If none of `losses` needs confirmation, print what happens instead, and return True.
 
     Beside one that does, all are listed, because --accept-losses accepts them all.
     """

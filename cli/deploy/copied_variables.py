@@ -61,7 +61,7 @@ def load_with_copies(
         with contextlib.suppress(Invalid):  # the files may need a variable that only this stack has
             stored = _trusting_same(stored, with_copies(StackInputs()))
     project = load(replace(request, stored=stored), read)
-    # The leader notes this as the origin, so that no file replaces a copy without a yes.
+    # The leader notes this as the origin, so that no file replaces a copy unasked.
     store = project.env_store
     for key in store.chosen:
         if key == PROJECT or key not in store.sources:

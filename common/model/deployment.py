@@ -90,7 +90,7 @@ class Deployment(Object, frozen=True, kw_only=True):
 
 
 class Loss(Model, frozen=True, kw_only=True):
-    """What a deployment would destroy or replace, and therefore does only after a yes.
+    """What a deployment would destroy or replace, and therefore does only if confirmed.
 
     `subject` is the file, variable or volume. `text` says what happens to it, without any secret
     value. `keep` says how to deploy without this loss, such as "to keep it, add: --keep-env".
@@ -105,7 +105,7 @@ class Loss(Model, frozen=True, kw_only=True):
 
     @property
     def id(self) -> str:
-        """Name the loss in a request, so that a yes covers only what its user has seen."""
+        """Name the loss in a request, so that a user confirms only what they have seen."""
         named = f"{self.kind}:{self.subject}".encode(errors="replace")
         return hashlib.sha256(named).hexdigest()[:16]
 
@@ -134,7 +134,7 @@ class DeploymentOptions(Model, frozen=True, kw_only=True):
     after: int | None = None
     request_id: str = ""
     author: str = ""  # the user's name in git, as many share one login; nobody checks it
-    accepted_losses: tuple[str, ...] = ()  # ids of the losses to which the user has said yes
+    accepted_losses: tuple[str, ...] = ()  # ids of the losses that the user has confirmed
 
 
 class DeploymentRequest(DeploymentOptions, frozen=True, kw_only=True):

@@ -340,7 +340,7 @@ class Deployments:
     def _roll_back(
         self, tx: Tx, stack: str, request: RollbackRequest, *, is_automatic: bool = False
     ) -> _StartResult:
-        """An automatic rollback needs no yes: the sender of the failed deployment has given it."""
+        """An automatic rollback asks nobody: the sender of the failed deployment has agreed."""
         target = _rollback_target(tx, stack, request)
         proposal = self._prepare_rollback(tx, target, request)
         review = losses.review_proposal(tx, proposal)

@@ -39,7 +39,7 @@ _ERRORS_MAX = 50
 
 
 class Accepted(NamedTuple):
-    """A deployment that would start after a yes to its `losses`."""
+    """A deployment that would start once its `losses` are confirmed."""
 
     proposal: Proposal
     losses: Sequence[Loss]

@@ -225,7 +225,7 @@ class FileMerge:
             return True
         if _is_key(change, name):
             return False
-        if self._is_old_command:  # it cannot say what git has, and takes no yes
+        if self._is_old_command:  # it cannot say what git has, and cannot confirm
             may_be_upload = change.is_volume and name in self._inherited
             return name not in self._origins.senders and not may_be_upload
         if change.is_volume:

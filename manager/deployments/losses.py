@@ -1,4 +1,4 @@
-"""Lists what a deployment or a rollback would lose, and refuses it without a yes. Does no I/O.
+"""Lists what a deployment or a rollback would lose, and refuses it unless confirmed. Does no I/O.
 
 The leader does this, so it holds for every client, also for the commands of earlier releases.
 """
@@ -83,7 +83,7 @@ def check_accepted(losses: Sequence[Loss], accepted: Collection[str]) -> None:
     if len(texts) > _NAMED_MAX:
         texts[_NAMED_MAX:] = [f"and {len(texts) - _NAMED_MAX} more"]
     raise Conflict(
-        "\n- ".join(["nothing was changed, because this needs a yes:", *texts])
+        "\n- ".join(["nothing was changed, because this needs confirmation:", *texts])
         + f"\nRepeat the command with shoal {variable_losses.RELEASE} or later; it asks, or takes "
         "--accept-losses"
     )

@@ -27,8 +27,8 @@ _keep_files_option = click.option(
     "--keep-files",
     is_flag=True,
     help=(
-        "Leave the deployed files that are not in git as they are, wherever this checkout would "
-        "need a yes to delete, add or replace one."
+        "Leave the deployed files that are not in git as they are, wherever a deployment would "
+        "ask for confirmation to delete, add or replace one."
     ),
 )
 

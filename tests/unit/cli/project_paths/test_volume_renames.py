@@ -513,7 +513,7 @@ def test_a_variable_chooses_another_volume_unless_that_has_a_database(team, serv
         assert f"gets the volume v-{new} at /static; v-{old} keeps" in release(new)
     assert "v-1 keeps" in team.run("stack env set s RELEASE=4")
     team.update(write_data)
-    assert "needs a yes" in deploy(team, {service: f"other:{target}"}, fails=True)
+    assert "needs confirmation" in deploy(team, {service: f"other:{target}"}, fails=True)
 
 
 @pytest.mark.parametrize(

@@ -651,7 +651,7 @@ def test_a_checkout_remembers_keep_env_until_its_env_file_changes(team):
     team.run("stack deploy", fails=True)
     team.run("stack deploy --keep-env")
     team.enter("bob", {"compose.yaml": COMPOSE.replace("web:1", "web:2")})
-    assert "needs a yes" not in team.run("stack plan")
+    assert "needs confirmation" not in team.run("stack plan")
     assert "to keep the stored MASTER, PASSWORD" in team.run("stack deploy")
     assert (team.web.task_template.container_spec.image, team.env) == ("web:2", ENV)
     team.run("stack deploy --env-file .env", fails=True)
