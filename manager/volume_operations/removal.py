@@ -14,12 +14,12 @@ from common.protocol.local_volumes import REMOVE, VolumeRequest
 from common.waiting import at_most
 from manager.access.stack_ownership import admin_only_error
 from manager.api.nodes import find_node
-from manager.queries.nodes import node_removal_commands
+from manager.queries.nodes import node_removal_commands, unique_name_or_id
 from manager.store.store import Store, Tx, View
 from manager.volume_operations import copy_listing, sizes
 from manager.volume_operations.copy_listing import VolumeCopyInfo
 from manager.volume_operations.node_volumes import VolumeRequester
-from manager.volume_rules import consumers, record_updates, records
+from manager.volume_rules import consumers, newer_copies, record_updates, records
 
 REPORT_S = 10.0  # how long the record may take to follow a removal
 
@@ -39,12 +39,19 @@ class RemovalStep(Model, frozen=True, kw_only=True):
 
 
 def select_copies_to_remove(
-    view: View, name: str, *, node: str, stack: str, caller: Caller | None
+    view: View,
+    name: str,
+    *,
+    node: str,
+    stack: str,
+    caller: Caller | None,
+    skips_absent: bool = False,
 ) -> list[VolumeCopyInfo]:
     """Return the copy on `node`, or else all copies with those set aside, if they may be removed.
 
     With `stack`, only those that this stack owns. `view` is the whole store, and `caller` is None
-    for an admin. Raises Conflict, Forbidden, Invalid and NotFound.
+    for an admin. With `skips_absent`, an old copy on a node that is away is no obstacle, and is
+    returned, too. Raises Conflict, Forbidden, Invalid and NotFound.
     """
     group = [records.get(view, name), *(() if node else records.list_retained_copies(view, name))]
     every = [
@@ -71,7 +78,8 @@ def select_copies_to_remove(
         _check_moves(view, copy)
         _check_services(view, copy, keeps_stopped=bool(stack), is_alone=bool(node))
     for copy in found:
-        _check_node(view, copy)
+        if not (skips_absent and _is_absent_old_copy(copy)):
+            _check_node(view, copy, caller)
     return found
 
 
@@ -118,14 +126,22 @@ def _check_services(
         )
 
 
-def _check_node(view: View, copy: VolumeCopyInfo) -> None:
+def _is_absent_old_copy(copy: VolumeCopyInfo) -> bool:
+    is_absent = copy.node_state not in ("ready", "removed")
+    return is_absent and copy.state in ("left behind", "older", "set aside")
+
+
+def _check_node(view: View, copy: VolumeCopyInfo, caller: Caller | None) -> None:
     node = view.get(Node, copy.node_id)
     if node is None or (copy.state == copy_listing.LOST and _is_missing(view, copy)):
         return
     if copy.node_state != "ready":
+        way = f"Start {copy.node}; or, if it is gone for good: {_node_removal(view, node)}"
+        if caller is not None:
+            way = f"Ask an admin to start {copy.node}, or to remove that node"
         raise Conflict(
             f"volume {copy.name} is on {copy.node}, which is {_away(copy)}, so nothing was "
-            f"removed. Start {copy.node}; or, if it is gone for good: {node_removal_commands(node)}"
+            f"removed. {way}"
         )
     for task in view.find(Task, node_id=node.id):
         service = view.get(Service, task.service_id) if task.status.state.on_node else None
@@ -134,6 +150,10 @@ def _check_node(view: View, copy: VolumeCopyInfo) -> None:
                 f"a task still has volume {copy.name} on {copy.node}, so nothing was "
                 "removed; try again when it has ended"
             )
+
+
+def _node_removal(view: View, node: Node) -> str:
+    return node_removal_commands(node).replace(node.id, unique_name_or_id(view, node.id))
 
 
 def _away(copy: VolumeCopyInfo) -> str:
@@ -153,8 +173,16 @@ def in_order_of_removal(copies: Sequence[VolumeCopyInfo]) -> list[VolumeCopyInfo
 class VolumeRemoval:
     """Removes copies for one request."""
 
-    def __init__(self, store: Store, asks: VolumeRequester, caller: Caller | None) -> None:
-        """`store` must show all stacks. `caller` is None for an admin."""
+    def __init__(
+        self,
+        store: Store,
+        asks: VolumeRequester,
+        caller: Caller | None,
+        *,
+        skips_absent: bool = False,
+    ) -> None:
+        """`store` must show all stacks. For the others, see `select_copies_to_remove`."""
+        self._skips_absent = skips_absent
         self._caller = caller
         self._store = store
         self._asks = asks
@@ -162,9 +190,15 @@ class VolumeRemoval:
     async def prepare(self, name: str, *, node: str = "", stack: str = "") -> list[VolumeCopyInfo]:
         """Return `select_copies_to_remove`, if all their nodes answer and no container has them."""
         found = select_copies_to_remove(
-            self._store.view(), name, node=node, stack=stack, caller=self._caller
+            self._store.view(),
+            name,
+            node=node,
+            stack=stack,
+            caller=self._caller,
+            skips_absent=self._skips_absent,
         )
         there = [copy for copy in found if not _is_missing(self._store.view(), copy)]
+        there = [copy for copy in there if not self._is_skipped(copy)]
         there, silent = await sizes.with_sizes(self._asks, there)
         if silent:
             raise Conflict(f"volume {name} was not removed, because {silent[0]}")
@@ -179,7 +213,12 @@ class VolumeRemoval:
                 )
         # The nodes may have taken long, and a service may have come meanwhile.
         again = select_copies_to_remove(
-            self._store.view(), name, node=node, stack=stack, caller=self._caller
+            self._store.view(),
+            name,
+            node=node,
+            stack=stack,
+            caller=self._caller,
+            skips_absent=self._skips_absent,
         )
         if {(c.name, c.node_id) for c in again} != {(c.name, c.node_id) for c in found}:
             raise Conflict(f"the copies of volume {name} have just changed; try again")
@@ -196,6 +235,9 @@ class VolumeRemoval:
                 return
         yield RemovalStep(is_done=True)
 
+    def _is_skipped(self, copy: VolumeCopyInfo) -> bool:
+        return self._skips_absent and _is_absent_old_copy(copy)
+
     async def _remove(self, copy: VolumeCopyInfo) -> str:
         """Remove one copy. Return a warning, or ""."""
         view = self._store.view()
@@ -204,6 +246,12 @@ class VolumeRemoval:
                 _check_rights(view, now, self._caller)
                 _check_moves(view, now)
                 _check_services(view, now, keeps_stopped=False, is_alone=True)
+        if self._is_skipped(copy):
+            await self._store.update(lambda tx: newer_copies.give_up(tx, copy.name, copy.node_id))
+            return (
+                f"an old copy of volume {copy.name} stays on {copy.node}, which is {_away(copy)}; "
+                "to remove it, repeat this command when that node is back"
+            )
         is_out_of_reach = copy.node_state == "removed"
         if not is_out_of_reach and not _is_missing(view, copy):
             request = VolumeRequest(request_id="", action=REMOVE, name=copy.name)

@@ -53,8 +53,8 @@ class VolumeCopyRoutes:
     async def remove(self, request: web.Request) -> web.StreamResponse:
         """Remove the copy on `node`, or with `all` every copy: with `stack`, those of that stack.
 
-        With `force`, a missing volume is no error. Sends a JSON object for each copy, and one with
-        `IsDone` if all are gone.
+        With `force`, a missing volume is no error. With `skipAbsent`, an old copy on a node that is
+        down stays, with a warning. Sends a JSON object for each copy, and one with `IsDone`.
         """
         from manager.volume_operations.removal import NoSuchVolume, VolumeRemoval
 
@@ -63,7 +63,8 @@ class VolumeCopyRoutes:
             raise Invalid("give one of the parameters node=NODE and all=1")
         manager, force = leading_manager(self._daemon), params.strict_flag(request, "force")
         caller = non_admin_caller()
-        removal = VolumeRemoval(manager.store, manager.dispatcher.local_volumes, caller)
+        asks, skips = manager.dispatcher.local_volumes, params.strict_flag(request, "skipAbsent")
+        removal = VolumeRemoval(manager.store, asks, caller, skips_absent=skips)
         with acting_as(None):  # services of other stacks count, too; `removal` checks the rights
             try:
                 found = await removal.prepare(request.match_info["name"], node=node, stack=stack)

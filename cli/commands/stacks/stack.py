@@ -160,7 +160,12 @@ def logs(
     is_flag=True,
     help="Also remove the stack's volumes and their files on all nodes, once its tasks have ended.",
 )
-@click.option("-f", "--force", is_flag=True, help="Ignore stacks that do not exist.")
+@click.option(
+    "-f",
+    "--force",
+    is_flag=True,
+    help="Ignore stacks that do not exist, and old copies of volumes on nodes that are down.",
+)
 @click.option("-y", "--yes", is_flag=True, help="Do not ask before removing volumes.")
 @click.argument("names", metavar="STACK...", nargs=-1, required=True)
 @pass_client
@@ -176,7 +181,7 @@ def remove(client: Client, volumes: bool, force: bool, yes: bool, names: tuple[s
     client.require_shoal_daemon()
     act: stack_removal.Removal = stack_removal.remove_keeping_volumes
     if volumes:
-        act = functools.partial(stack_removal.remove_with_volumes, is_confirmed=yes)
+        act = functools.partial(stack_removal.remove_with_volumes, is_confirmed=yes, force=force)
     if force:
         act = functools.partial(stack_removal.remove_if_present, act)
     for_each_ref(names, functools.partial(act, client), say=None)

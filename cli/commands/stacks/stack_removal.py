@@ -59,7 +59,7 @@ def remove_keeping_volumes(client: Client, stack: str) -> None:
     _note_others(copies, stack)
 
 
-def remove_with_volumes(client: Client, stack: str, *, is_confirmed: bool) -> None:
+def remove_with_volumes(client: Client, stack: str, *, is_confirmed: bool, force: bool) -> None:
     """Remove what is left of the stack and of its own volumes. Raises ApiError."""
     before = fetch_volume_copies(client, stack=stack)
     if not is_confirmed and consent.has_terminal():
@@ -81,8 +81,9 @@ def remove_with_volumes(client: Client, stack: str, *, is_confirmed: bool) -> No
             )
             continue
         try:
-            volume_copies.remove(client, name, stack=stack, force=True)
-            click.echo(fmt.replace_control_chars(f"- remove volume {_places(its)}"))
+            volume_copies.remove(client, name, stack=stack, force=True, skips_absent=force)
+            if gone := [copy for copy in its if copy["NodeState"] in ("ready", "removed")]:
+                click.echo(fmt.replace_control_chars(f"- remove volume {_places(gone)}"))
         except ApiError as error:
             errors.append(str(error))
             may_pass |= error.status != HTTPStatus.FORBIDDEN

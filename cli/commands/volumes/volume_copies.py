@@ -46,15 +46,23 @@ def _row(copy: dict[str, Any]) -> tuple[str, ...]:
 
 
 def remove(
-    client: Client, name: str, *, node: str | None = None, stack: str | None = None, force: bool
+    client: Client,
+    name: str,
+    *,
+    node: str | None = None,
+    stack: str | None = None,
+    force: bool,
+    skips_absent: bool = False,
 ) -> None:
     """Remove the copy on `node`, or else all copies: with `stack`, those that this stack owns.
 
-    With `force`, a missing volume is no error. Raises ApiError.
+    With `force`, a missing volume is no error. With `skips_absent`, an old copy on a node that is
+    down stays, with a warning. Raises ApiError.
     """
     if "/" in name:  # it would be another route
         raise ApiError(HTTPStatus.BAD_REQUEST, f"{name} is not a volume name; see: {_LIST}")
     given = {"node": node, "all": node is None, "stack": stack, "force": force}
+    given["skipAbsent"] = skips_absent
     query: dict[str, object] = {key: value for key, value in given.items() if value}
     errors, is_done = [], False
     for step in client.stream_json("DELETE", f"/shoal/volumes/{name}", query=query):

@@ -262,6 +262,28 @@ async def test_a_stack_s_removal_is_repeated_until_its_volumes_are_gone(shop):
 
 
 @on_a_server
+async def test_a_forced_removal_leaves_only_the_old_copy_of_an_absent_node(shop):
+    await shop.cluster.power("m3", on=False)
+    result = await shop.cluster.run("stack rm --volumes --force shop")
+    assert "an old copy of volume shop_data.moved-to-m1 stays on m3" in result.stderr
+    assert "- remove volume shop_data (m1, m2)\n" in result.stdout
+    assert shop.all() == ["shop_data.moved-to-m1@m3"]
+    await shop.cluster.power("m3", on=True)
+    await shop.cluster.run("stack rm --volumes --force shop")
+    assert not shop.all()
+
+
+@on_a_server
+async def test_no_removal_passes_over_an_absent_home_and_a_role_is_sent_to_an_admin(shop):
+    await shop.cluster.power("m1", on=False)
+    assert "shoal node rm m1" in await shop.refusal("stack rm --volumes --force shop")
+    await shop.cluster.put()
+    caller = Caller(name="ci", via="access", role=AccessRole.DEPLOY, stacks=("shop",))
+    with pytest.raises(Conflict, match=r"Ask an admin to start m1, or to remove that node$"):
+        await VolumeRemoval(shop.cluster.store, shop, caller).prepare("shop_data")
+
+
+@on_a_server
 @pytest.mark.parametrize("first", ["stack rm shop", "stack ls"])
 async def test_a_stack_takes_only_its_own_volumes_along(nodes, first):
     await nodes.create("m1", "older_than_the_stack")
