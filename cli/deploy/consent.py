@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from cli.client.errors import CliError
+from cli.flags.yes import is_yes_given
 from cli.output import format as fmt
 from common.model.deployment import Loss
 
@@ -53,6 +54,7 @@ def confirm(
     flags = _accepting_flags(keeps_env=keeps_env)
     if not is_accepted and _avoid(losses, flags):
         losses = ()
+    is_accepted = is_accepted or is_yes_given()
     if has_terminal() and not is_accepted and (losses or doubts):
         click.echo(_format(_TITLE, [*losses, *doubts]), err=True)
         if not click.confirm("Go on?", err=True):

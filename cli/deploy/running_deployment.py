@@ -4,6 +4,7 @@ import click
 
 from cli.client.client import Client
 from cli.deploy.consent import has_terminal
+from cli.flags.yes import is_yes_given
 from cli.output import format as fmt
 from cli.waiting.deployment import deployment_author, wait_for_deployment
 from common.compose.swarm_ignored_keys import DeployedStack
@@ -22,7 +23,9 @@ def offer_to_wait(client: Client, stack: str, deployed: DeployedStack, *, quiet:
         text += f" ({running['Message']})"
     text += f" began {fmt.time_since(running['CreatedAt'])} ago, and is still running"
     click.echo(f"Note: {fmt.replace_control_chars(text)}; any change overtakes it", err=True)
-    if not has_terminal() or not click.confirm("Wait for its end?", default=True, err=True):
+    if not has_terminal():
+        return False
+    if not is_yes_given() and not click.confirm("Wait for its end?", default=True, err=True):
         return False
     ended = wait_for_deployment(
         client, stack, running["Number"], timeout_s=0, quiet=False, verbose=False

@@ -10,6 +10,7 @@ import click
 
 from cli.client.client import Client
 from cli.client.errors import CliError, MalformedResponse
+from cli.flags.yes import is_yes_given
 from cli.output import format as fmt
 from cli.output.timestamps import parse_api_time
 
@@ -24,8 +25,11 @@ CertificateJson = dict[str, Any]
 
 
 def confirm_acme_terms(directory: str) -> bool:
-    """Ask the user. Without a terminal, the answer is no."""
-    if not (sys.stdin.isatty() and sys.stderr.isatty()):
+    """Ask the user. Without a terminal, the answer is no.
+
+    So it is with --yes, because whoever confirms a deployment has not seen these terms.
+    """
+    if is_yes_given() or not (sys.stdin.isatty() and sys.stderr.isatty()):
         return False
     terms = (
         "Let's Encrypt, whose terms are at https://letsencrypt.org/repository/"

@@ -10,6 +10,7 @@ import click
 
 from cli.client.client import Client
 from cli.client.errors import CliError
+from cli.flags.yes import is_yes_given, yes_option
 from cli.output.command_helpers import pass_client
 
 _MACHINES_MAX = 50
@@ -74,6 +75,7 @@ package_option = functools.partial(
         "interface for all (default: detected)."
     ),
 )
+@yes_option("Do not ask before firewall rules are added for the other nodes.")
 @click.argument("machines", metavar="[USER@]HOST[:PORT]...", nargs=-1, required=True)
 @pass_client
 def add(
@@ -193,5 +195,8 @@ def ask_password(question: str) -> str:
 
 def _confirm(question: str) -> bool:
     """Ask the user. Without any input, as in a script, the answer is no."""
+    if is_yes_given():
+        click.echo(f"{question} yes", err=True)
+        return True
     click.echo(f"{question} [y/N]: ", nl=not sys.stdin.isatty(), err=True)
     return sys.stdin.readline().strip().lower() in ("y", "yes")

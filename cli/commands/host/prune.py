@@ -19,7 +19,9 @@ _filter = click.option(
     metavar="NAME=VALUE",
     help="Remove only what matches, such as label=test.",
 )
-_force = click.option("-f", "--force", is_flag=True, help="Do not ask before removing.")
+_force = click.option(
+    "-f", "-y", "--force", "--yes", "force", is_flag=True, help="Do not ask before removing."
+)
 
 
 def _can_prompt() -> bool:

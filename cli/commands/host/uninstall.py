@@ -22,6 +22,7 @@ import click
 
 from cli.client.errors import CliError
 from cli.commands.host.require_linux import require_linux
+from cli.flags.yes import is_yes_given, yes_option
 from common.config import DaemonConfig, load_config
 from common.disk.mount_table import read_mounts
 from common.disk.remove_tree import remove_tree
@@ -50,6 +51,7 @@ _SHIM_END_S = 3.0
 @click.option(
     "-f", "--force", is_flag=True, help="Stop and remove running containers, and do not ask."
 )
+@yes_option("Do not ask; running containers still need --force.")
 def uninstall(
     config: Path | None, dry_run: bool, keep_volumes: bool, keep_data: bool, force: bool
 ) -> None:
@@ -92,7 +94,7 @@ def uninstall(
         return
     if runs and not force:
         raise CliError(f"containers still run; --force {'stops' if keep_data else 'removes'} them")
-    if not force:
+    if not force and not is_yes_given():
         click.confirm("Delete all this?", abort=True)
     if runs or _has_links(settings):
         _clean_up(settings, config, keep_data)

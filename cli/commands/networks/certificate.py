@@ -24,7 +24,14 @@ def certificate() -> None:
 
 
 @certificate.command()
-@click.option("--accept-terms", is_flag=True, help="Accept the authority's terms of service.")
+@click.option(
+    "-y",
+    "--yes",
+    "--accept-terms",
+    "accept_terms",
+    is_flag=True,
+    help="Accept the authority's terms of service.",
+)
 @click.option(
     "--authority", metavar="URL", help="The authority's ACME directory (default: Let's Encrypt)."
 )

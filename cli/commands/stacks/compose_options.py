@@ -3,6 +3,7 @@
 import click
 
 from cli.flags.option_groups import combine_options
+from cli.flags.yes import yes_option
 
 file_options = combine_options(
     click.option(
@@ -60,11 +61,12 @@ prune_option = click.option(
     default=None,
     help="Whether to remove services that are no longer in the compose files (default: yes).",
 )
-accept_option = click.option(
+_accept_losses = click.option(
     "--accept-losses",
     is_flag=True,
     help="Do not ask before files, stored variables or a service's data are lost.",
 )
+accept_option = combine_options(yes_option(), _accept_losses)
 no_compare_option = click.option(
     "--no-compare",
     is_flag=True,
