@@ -41,6 +41,7 @@ from manager.deployments import data_losses, version_changes
 from manager.deployments.one_off_jobs import check_no_conflicting_run
 from manager.orchestrator import update
 from manager.orchestrator.cron_jobs import start_next_run
+from manager.orchestrator.job_time_limit import was_aborted
 from manager.orchestrator.service_conflicts import check_no_conflicts
 from manager.queries import pull_credentials, visibility
 from manager.queries.lookup import check_version, resolve
@@ -472,7 +473,8 @@ def count_service_tasks(
     """Count the tasks of `service`. Tasks on nodes in `down` do not count as running."""
     mode = service.spec.mode
     run = service.job_status.job_iteration if service.job_status is not None else None
-    wanted = [task for task in tasks if task.desired_state.to_run and task.job_iteration == run]
+    of_run = [task for task in tasks if task.job_iteration == run]
+    wanted = [task for task in of_run if task.desired_state.to_run]
     running = sum(task.status.is_up and task.node_id not in down for task in wanted)
     completed = sum(
         task.status.state is task.desired_state is TaskState.COMPLETE for task in wanted
@@ -484,10 +486,16 @@ def count_service_tasks(
     elif mode.replicated_job is not None:
         desired = mode.replicated_job.max_concurrent or 0
     elif mode.global_job is not None:
-        desired -= completed  # clients add the completed tasks to this number
+        # Clients add the completed tasks to this number, so a failure has to stay in it.
+        desired = len({task.node_id for task in (*wanted, *filter(_has_failed, of_run))})
+        desired -= completed
     elif mode.name == "replicated":
         desired = defaults.replicas(service.spec)
     return ServiceStatus(running_tasks=running, desired_tasks=desired, completed_tasks=completed)
+
+
+def _has_failed(task: Task) -> bool:
+    return task.status.state in (TaskState.FAILED, TaskState.REJECTED) or was_aborted(task)
 
 
 def _has_mode(service: Service, value: str) -> bool:

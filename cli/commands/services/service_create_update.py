@@ -8,13 +8,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from cli.client.client import Client
-from cli.client.errors import CliError
+from cli.client.errors import ApiError, CliError
 from cli.commands.services.secret import resolve_secret_flags
 from cli.flags import flag_types
 from cli.flags.command_suggestions import move_options_before_image
 from cli.flags.option_groups import GroupedCommand, combine_options
 from cli.flags.resolve_image import no_resolve_option, pin_image_digest
 from cli.flags.service.options import add_create_flags, add_update_flags
+from cli.flags.service.removals import unmatched_removals
 from cli.flags.service.spec import apply_scale_flags, apply_update_flags, spec_from_flags
 from cli.output import format as fmt
 from cli.output.command_helpers import (
@@ -42,6 +43,7 @@ sending_options = combine_options(
     quiet_wait_option,
     dry_run_option,
 )
+_ID_PREFIX_MIN = 8
 _SENDING = ("with_registry_auth", "no_resolve_image", "detach", "quiet", "dry_run")
 
 
@@ -93,7 +95,8 @@ def update(ctx: click.Context, /, **_: Any) -> None:
     """Change a service, and replace its tasks step by step.
 
     Usually, tasks are only replaced if the change affects them. Options that you do not give stay
-    as they are. Some settings can be removed with an empty value, as in --autoscale ''.
+    as they are. Some settings can be removed with an empty value, as in --autoscale ''. An option
+    such as --env-rm that matches nothing gives a warning.
     """
     client: Client = ctx.obj
     flags = explicit_flags(ctx)
@@ -105,12 +108,11 @@ def update(ctx: click.Context, /, **_: Any) -> None:
                 "--rollback cannot be combined with other changes: roll back first, then update"
             )
         login = _rollback_login(client, found, flags)
-        _send(client, found, found["Spec"], dry, rollback="previous", login=login)
+        _roll_back(client, found, dry, login)
     else:
         if "args" in flags:
             flags["args"] = flag_types.split_command("--args", flags["args"])
-        if networks := flags.get("network_rm"):
-            flags["network_rm"] = (*networks, *(_network_id(client, name) for name in networks))
+        _resolve_removals(ctx, found, flags)
         for kind in ("secret", "config"):
             if texts := flags.get(f"{kind}_add"):
                 flags[f"{kind}_add"] = resolve_secret_flags(client, kind, texts)
@@ -139,10 +141,13 @@ def update(ctx: click.Context, /, **_: Any) -> None:
 def rollback(
     client: Client, to: int | None, detach: bool, quiet: bool, dry_run: str | None, ref: str
 ) -> None:
-    """Return a service to the spec before its last update."""
+    """Return a service to the spec before its last update.
+
+    As in Docker, `service scale` counts as an update. To go further back, use --to.
+    """
     found = client.get(f"/services/{ref}")
     if to is None:
-        _send(client, found, found["Spec"], dry_run, rollback="previous")
+        _roll_back(client, found, dry_run)
     else:
         _send(client, found, found["Spec"], dry_run, rollback_to=to)
     if dry_run:
@@ -203,6 +208,64 @@ def _with_image(flags: dict[str, Any], *, required: bool) -> dict[str, Any]:
     if arguments:
         flags["args"] = arguments
     return flags
+
+
+def _resolve_removals(ctx: click.Context, found: Service, flags: dict[str, Any]) -> None:
+    """Give the --*-rm flags the names that the spec has, and warn of those that match nothing.
+
+    That is no error, so that a script can run twice.
+    """
+    client: Client = ctx.obj
+    spec, options = found["Spec"], {option.name: option for option in ctx.command.params}
+    for parameter, value in list(unmatched_removals(spec, flags)):
+        names = _stored_names(client, spec, parameter, value)
+        flags[parameter] = (*flags[parameter], *names)
+        if len(list(unmatched_removals(spec, {parameter: names}))) == len(names):
+            option = options[parameter]
+            form = getattr(option, "metavar", "")
+            text = (
+                f"{option.opts[0]} {value} removes nothing, as it matches no {form} of "
+                f"{spec['Name']}; see: shoal service inspect {spec['Name']}"
+            )
+            fmt.show_warnings({"Warnings": [text]})
+
+
+def _stored_names(
+    client: Client, spec: dict[str, Any], parameter: str, value: str
+) -> tuple[str, ...]:
+    """Return how `spec` may refer to the network, secret or config with the name or id `value`."""
+    kind = parameter.removesuffix("_rm")
+    if kind == "network":
+        return (_network_id(client, value),)
+    if kind not in ("secret", "config"):
+        return ()
+    try:
+        meant = client.get(f"/{kind}s/{value}")
+    except ApiError:  # it is gone, or the caller may not see it
+        return ()
+    # The short name of a secret that is gone may happen to begin the id of another one.
+    if meant["Spec"]["Name"].lower() != value.lower() and len(value) < _ID_PREFIX_MIN:
+        return ()
+    title = kind.capitalize()
+    files = spec["TaskTemplate"].get("ContainerSpec", {}).get(f"{title}s") or ()
+    return tuple({file[f"{title}Name"] for file in files if file[f"{title}ID"] == meant["ID"]})
+
+
+def _roll_back(
+    client: Client, found: Service, dry_run: str | None, login: dict[str, str] | None = None
+) -> None:
+    """Return to the previous spec, and say so if that undoes only a scaling."""
+    spec, previous = found["Spec"], found.get("PreviousSpec")
+    note = ""
+    if previous and previous != spec and previous | {"Mode": spec["Mode"]} == spec:
+        note = "this undoes only the last change, that of the number of tasks"
+        now, *earlier = client.get(f"/services/{found['ID']}/history")
+        if earlier and now["Cause"] == "update":
+            back = f"shoal service rollback --to {earlier[0]['Revision']} {spec['Name']}"
+            note += f". To undo the update before it: {back}"
+    _send(client, found, spec, dry_run, rollback="previous", login=login)
+    if note:
+        click.echo(f"Note: {note}", err=True)
 
 
 def _send(
