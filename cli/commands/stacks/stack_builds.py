@@ -108,8 +108,12 @@ def build_stack_images(
 
 def reuse_unchanged_images(
     stack: Spec, builds: Mapping[str, BuildConfig], deployed: Mapping[str, Spec]
-) -> None:
-    """Give the services whose sources are unchanged their deployed image. Raises CliError."""
+) -> set[str]:
+    """Give the services whose sources are unchanged their deployed image. Raises CliError.
+
+    Return the names of the deployed services whose next image only a build can tell.
+    """
+    unknown = set()
     for group in _groups(stack, builds, deployed):
         for spec in group.specs:
             name = spec["Name"]
@@ -119,6 +123,8 @@ def reuse_unchanged_images(
                 # A build sets the label and the platforms again, so the plan must not drop them.
                 reuse_deployed_image(spec, before)
                 spec["TaskTemplate"]["ContainerSpec"]["Image"] = placeholder_image(name)
+                unknown.add(name)
+    return unknown
 
 
 @contextlib.contextmanager

@@ -22,7 +22,7 @@ from cli.flags.resolve_image import resolve_option
 from cli.output import format as fmt
 from cli.output.command_helpers import OutputFormat, pass_client
 from cli.output.timestamps import format_timestamp
-from cli.output.views.dry_run_plan import show_plan
+from cli.output.views.dry_run_plan import show_plan, with_unbuilt_images
 from cli.project_paths.conflict_choices import conflict_option
 from cli.project_paths.volume_renames import rename_option
 from cli.waiting.deployment import (
@@ -239,12 +239,12 @@ def plan(client: Client, /, verbose: bool, as_json: bool, **options: Any) -> Non
     loaded = load_stack(
         client, ProjectOptions(**options), is_plan=True, quiet=as_json, verbose=verbose
     )
-    stack = loaded.stack
+    stack, unbuilt = loaded.stack, set[str]()
     if stack.builds:
         from cli.commands.stacks import stack_builds
 
         deployed = loaded.checkout.deployed
-        stack_builds.reuse_unchanged_images(stack.spec, stack.builds, deployed.services)
+        unbuilt = stack_builds.reuse_unchanged_images(stack.spec, stack.builds, deployed.services)
     try:
         answer = _planned(client, loaded)
     except ApiError as error:
@@ -267,7 +267,7 @@ def plan(client: Client, /, verbose: bool, as_json: bool, **options: Any) -> Non
             click.echo(fmt.replace_control_chars(f"{name} is stateful, by {reason}"))
         if decisions := answer.get("Decisions"):
             click.echo(f"\n{format_decisions(stack.spec['Name'], decisions)}\n")
-        show_plan(answer["Plan"], "table")
+        show_plan(with_unbuilt_images(answer["Plan"], answer["Parts"], unbuilt), "table")
         consent.show_losses(losses, keeps_env=loaded.keeps_env)
     preflight.raise_for_problems(answer)
 

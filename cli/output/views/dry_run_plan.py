@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -56,6 +56,21 @@ def show_plan(plan: DryRunPlan, output: str) -> None:
     counts = plan["Counts"]
     parts = [text.format(counts[name]) for name, text in _SUMMARY.items() if counts.get(name)]
     click.echo(f"Plan, nothing is changed: {'; '.join(parts) or 'no task would change'}")
+
+
+def with_unbuilt_images(
+    plan: DryRunPlan, parts: Iterable[Mapping[str, Any]], unbuilt: Container[str]
+) -> DryRunPlan:
+    """Return `plan` with a reason for the steps that happen only if a build gives another image."""
+    services = (part for part in parts if part["Kind"] == "service" and part["Name"] in unbuilt)
+    only_image = {part["Name"] for part in services if len(part.get("Changed") or ()) == 1}
+    steps = []
+    for step in plan["Steps"]:
+        is_open = step["Service"] in only_image and step["Action"] in ("replace", "move")
+        steps.append(step.copy())
+        if is_open and not step.get("Reason"):
+            steps[-1]["Reason"] = "if its image changes"
+    return {**plan, "Steps": steps}
 
 
 def show_plan_warnings(plan: DryRunPlan) -> set[str]:

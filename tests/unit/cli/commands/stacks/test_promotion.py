@@ -5,9 +5,10 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from cli.commands.stacks import stack_builds
+from cli.commands.stacks import stack_builds, stack_deploy
 from cli.deploy import build_settings, running_deployment
 from cli.flags import resolve_image
+from cli.output.views import dry_run_plan
 from common.model.deployment import FAILED, RUNNING, SUCCEEDED, Deployment
 from common.model.service import Service
 from tests.support.team import running_team
@@ -58,6 +59,18 @@ def images(team):
         for spec in specs
         if spec.name.startswith("s_")
     }
+
+
+def test_a_plan_does_not_know_whether_a_build_gives_another_image(team, monkeypatch):
+    def with_running_tasks(plan, *more):
+        steps = [step | {"Action": "replace"} for step in plan["Steps"]]
+        return dry_run_plan.with_unbuilt_images(plan | {"Steps": steps}, *more)
+
+    monkeypatch.setattr(stack_deploy, "with_unbuilt_images", with_running_tasks)
+    sources = {"Dockerfile": "FROM new", "token": "x", ".env": "TAG=1\nAPI=one"}
+    write(team, "s", sources, worker=SERVICES["worker"] | {"user": "app"})
+    lines = team.run("stack plan --resolve-image never s").splitlines()
+    assert [line.split()[1] for line in lines if "if its image changes" in line] == ["s_web.1"]
 
 
 def test_a_promotion_takes_all_images_but_that_of_the_database(team):
