@@ -68,11 +68,14 @@ class Result:
             yield "the guide's commands did not bring all rows back"
 
 
-def play(cluster: Cluster, row: Row) -> Result:
-    """Play a row on a cluster that has no machines yet. Raises LabError."""
+def play(cluster: Cluster, row: Row, *, has_caches: bool = False) -> Result:
+    """Play a row on a cluster that has no machines yet. Raises LabError.
+
+    `has_caches`: the services also have volumes that need no backup.
+    """
     shell = LaptopShell(cluster)
     manager, home, third = cluster.machines
-    _deploy(shell)
+    _deploy(shell, has_caches=has_caches)
     repository = cluster.directory / "repository"
     repository.mkdir()
     orders = Orders(cluster)
@@ -103,12 +106,18 @@ def play(cluster: Cluster, row: Row) -> Result:
     return result
 
 
-def _deploy(shell: LaptopShell) -> None:
+def _deploy(shell: LaptopShell, *, has_caches: bool) -> None:
     """Deploy the shop of `bench.small`, with its database on the second machine."""
     cluster = shell.cluster
     cluster.load(*archives())
     project = stacks.shop(shell.home)
     project["services"]["web"]["deploy"] = {"labels": {"shoal.route": "shop.test:8000"}}
+    if has_caches:
+        # One cache is beside the database's files and an empty volume; the other one is alone.
+        project["services"]["db"]["volumes"] += ["cache:/cache", "uploads:/uploads"]
+        project["services"]["web"]["volumes"] = ["pages:/pages"]
+        no_backup = {"labels": {"shoal.backup": "off"}}
+        project["volumes"] |= {"uploads": {}, "cache": no_backup, "pages": no_backup}
     (shell.home / "compose.yaml").write_text(json.dumps(project))
     _run(shell, "for node in m1 m3; do shoal node update --availability pause $node; done")
     _run(shell, "shoal stack deploy --resolve-image never shop; shoal node activate m1 m3")

@@ -136,13 +136,15 @@ def show_volumes(volumes: Sequence[Mapping[str, Any]]) -> None:
     for volume in volumes:
         if volume["Obstacle"]:
             click.echo(f"{volume['Name']} is not restored: {volume['Obstacle']}")
-    if any(volume["To"] and not volume.get("Group") for volume in volumes):
+    if any(one["To"] and not (one.get("Group") or one.get("IsEmptied")) for one in volumes):
         click.echo("What was written after these backups will be missing.")
 
 
 def _backup_age(volume: Mapping[str, Any]) -> str:
     if volume["To"] and volume.get("Group"):
         return f"none: a new member copies from group {volume['Group']}"
+    if volume["To"] and volume.get("IsEmptied"):
+        return "none: starts empty"
     if volume["BackupAt"]:
         return format_age(volume["BackupAt"])
     return "the last one of its job" if volume["To"] else "-"

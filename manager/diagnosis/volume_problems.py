@@ -14,6 +14,7 @@ from common.protocol.local_volumes import LocalVolume
 from common.protocol.problem import Problem
 from common.reason_codes import Reason
 from manager.backups.jobs.backup_jobs import find_system_job, is_job_outdated
+from manager.backups.restore import recovery_groups
 from manager.diagnosis.advice import service_update_command, start_node_remedy
 from manager.queries import nodes
 from manager.queries.backup_job_template import find_backup_template
@@ -265,20 +266,27 @@ def _reach_home(view: View, service: Service, known: list[VolumeLocation]) -> Wo
         name = nodes.unique_name_or_id(view, node.id) if node is not None else home
         ways.append(f"{spare_volumes.COPY_FROM_OTHERS}: " + command("node", "recover", name))
         return join_remedies(OR, ways)
-    saved = (at.volume for at in known if remedies.can_restore(view, service, at.volume))
-    if not record.is_bind_mount and (first := next(saved, "")):
-        if spare_volumes.find_owner(view, first) is None:
-            ways.append(remedies.recover_remedy(view, first, known[0].node_id))
-        else:
-            ways.append(spare_volumes.group_restore_remedy(service))
+    restore = _restore_elsewhere(view, service, known)
+    ways += [restore] if restore else []
     if others := [copy for copy in others if remedies.can_be_home(view, volume, copy.node_id)]:
         ways.append(
             f"use the copy on {others[0].hostname}, which may be older: "
             + remedies.set_home_commands(view, volume, others[0].node_id)
         )
     ways += [move] if record.is_bind_mount else _undo_remedies(view, volume)
-    ways.append("start empty: " + command("volume", "forget", *(k.volume for k in known)))
+    start_empty = "do without the backup, too, and start empty: " if restore else "start empty: "
+    ways.append(start_empty + command("volume", "forget", *(k.volume for k in known)))
     return join_remedies(OR, ways)
+
+
+def _restore_elsewhere(view: View, service: Service, known: list[VolumeLocation]) -> Words:
+    """Return how `service` goes on from backups without the node of `known`, or ""."""
+    node_id, names = known[0].node_id, [at.volume for at in known]
+    for name in names:
+        if spare_volumes.find_owner(view, name) and remedies.can_restore(view, service, name):
+            return spare_volumes.group_restore_remedy(service)
+    ways = (recovery_groups.recovery_remedy(view, node_id, name) for name in names)
+    return next(filter(None, ways), "")
 
 
 def _pinned_by_constraints(view: View, service: Service, task: Task) -> Problem | None:

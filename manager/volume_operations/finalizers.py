@@ -237,6 +237,7 @@ class _RestoreFinalizer(_SwapFinalizer):
         for name in self._prepared.given_up:
             if records.get(tx, name).copies:
                 record_updates.forget(tx, name)
+        record_updates.start_empty(tx, self._prepared.emptied, self._swap.source)
 
     def _old_home_hints(self, view: View) -> list[str]:
         hints = []

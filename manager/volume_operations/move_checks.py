@@ -2,7 +2,7 @@
 
 import contextlib
 import datetime as dt
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -26,7 +26,7 @@ from manager.specs.local_volumes import (
 from manager.store.view import Tx, View
 from manager.volume_operations import change_state, move_plan
 from manager.volume_operations.change_types import Change, Move
-from manager.volume_rules import consumers, homes, records
+from manager.volume_rules import consumers, homes, record_updates, records
 
 
 async def check_placement(
@@ -36,8 +36,12 @@ async def check_placement(
     old: Node,
     new: Node,
     now: dt.datetime,
+    emptied: Mapping[str, bool] | None = None,
 ) -> None:
-    """Raise Conflict if the scheduler would not place `services` on the new node."""
+    """Raise Conflict if the scheduler would not place `services` on the new node.
+
+    For `emptied`, see `PreparedChange`.
+    """
     for service in services:
         move_plan.check_constraints(service, old, new)
 
@@ -45,6 +49,7 @@ async def check_placement(
         calm = [replace(service, update_status=None) for service in services]
         for service in calm:
             change_state.stop_tasks(tx, service, change)
+        record_updates.start_empty(tx, emptied or {}, old.id)
         move_plan.repin_services(tx, calm, change, now)
 
     names = {service.spec.name for service in services}

@@ -45,6 +45,10 @@ class PreparedChange(msgspec.Struct, frozen=True, kw_only=True):
     backup_times: dict[str, dt.datetime] = {}  # of a restore from the repository, by volume
     # The volumes of replicated members that a restore cannot replace, and that nobody may use again
     given_up: tuple[str, ...] = ()
+    # The other volumes that a restore leaves on a lost node, each with whether it needs no backup.
+    # Its services start with empty ones.
+    emptied: dict[str, bool] = {}
+    room: int = 0  # bytes that a restore needs
     leaves_silent_home: bool = False  # such a restore fails if its source returns in time
 
     @property

@@ -36,7 +36,7 @@ from manager.volume_operations.change_types import Change, Move
 from manager.volume_operations.given_up_members import set_aside_given_up_members
 from manager.volume_operations.node_volume_client import NodeVolumeClient
 from manager.volume_operations.prepared_change import PreparedChange, Progress
-from manager.volume_rules import newer_copies, records, remedies
+from manager.volume_rules import newer_copies, records
 from manager.volume_rules.consumers import is_always_on, service_stack
 from manager.volume_rules.legacy_format import MOVED
 
@@ -239,11 +239,16 @@ class VolumeMoves:
             )
 
     async def check_placement(
-        self, services: Sequence[Service], change: Change, old: Node, new: Node
+        self,
+        services: Sequence[Service],
+        change: Change,
+        old: Node,
+        new: Node,
+        emptied: dict[str, bool] | None = None,
     ) -> None:
         """Raise Conflict if the scheduler would not place `services` on the new node."""
         await move_checks.check_placement(
-            self.planner, services, change, old, new, self._clock.now()
+            self.planner, services, change, old, new, self._clock.now(), emptied
         )
 
     async def _copy(self, move: Move, new: Node, total: int) -> AsyncGenerator[Progress, None]:
@@ -316,14 +321,10 @@ def _home(view: View, volume: str, new: Node) -> str:
     if node_id == new.id:
         raise Conflict(f"volume {volume} is on {hostname} already")
     if node is None or node.status.state is NodeState.DOWN:
-        ways = (
-            f"{remedies.recover_remedy(view, volume, node_id)!s}"
-            for user in found[0].users
-            for service in view.find(Service, name=user)
-            if remedies.can_restore(view, service, volume)
-        )
+        # Whether a backup helps depends on all volumes of its services.
+        user = next((name for name in found[0].users if view.has(Service, name=name)), "")
+        way = f"for the ways to go on without it, see: shoal why {user}".rstrip()
         raise Conflict(
-            f"volume {volume} is on {hostname}, which {'is down' if node else 'was removed'}; "
-            f"{next(ways, 'see: shoal why')}"
+            f"volume {volume} is on {hostname}, which {'is down' if node else 'was removed'}; {way}"
         )
     return node_id

@@ -97,7 +97,8 @@ def _check_copies(view: View, service: Service, record: VolumeRecord) -> Iterato
     )
     is_meant = is_common or is_alone or allows_per_node_files(service)
     left = [copy for copy in record.copies_in_state(CopyState.LEFT) if not copy.is_missing]
-    newer = newer_copies.of_record(record)
+    left = [copy for copy in left if not newer_copies.is_unchanged(copy)]
+    newer = [copy for copy in newer_copies.of_record(record) if not newer_copies.is_unchanged(copy)]
     if newer and own and not record.is_outdated:
         yield _newer_copy_problem(view, service, volume, own[0], newer[0])
     elif left and own and not record.is_outdated:
@@ -219,9 +220,11 @@ def _newer_copy_problem(
     if is_usable and can_be_home(view, volume, newer.node_id):
         go_back = set_home_commands(view, volume, newer.node_id)
         ways.append("go back to them, without the writes since the restore: " + go_back)
+    has = "may have" if newer.state is CopyState.AWAY else "has"
     return Problem.for_service(
         service,
-        text=f"uses a restored backup of its volume {volume}, and {newer.hostname} has newer files",
+        text=f"uses a restored backup of its volume {volume}, and {newer.hostname} {has} newer "
+        "files",
         reasons=(newer_copies.describe(volume, newer), *map(describe_copy, (now, newer))),
         remedy=join_remedies(OR, ways),
         severity="warning",

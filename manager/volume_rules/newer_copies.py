@@ -44,6 +44,18 @@ def is_newer(copy: VolumeCopy) -> bool:
     return is_left and copy.newer_writes is not None and not copy.is_missing
 
 
+def is_unchanged(copy: VolumeCopy) -> bool:
+    """Whether the node of `copy` is back, and has found no file that is newer than the backup.
+
+    That ends the warning, but not the guard, because programs can set the time of a file.
+    """
+    writes = copy.newer_writes
+    if copy.state is not CopyState.LEFT or writes is None or writes.since is None:
+        return False
+    is_measured = copy.size == 0 or copy.changed_at > 0
+    return is_measured and copy.changed_at < writes.since.timestamp()
+
+
 def of_record(record: VolumeRecord) -> list[VolumeCopy]:
     return list(filter(is_newer, record.copies))
 

@@ -1,6 +1,6 @@
 """Changes the record of a volume when a task is placed, or when the user chooses its files."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 
 from msgspec.structs import replace
 
@@ -255,6 +255,20 @@ def forget(tx: Tx, volume: str, source: str = "") -> None:
     record = _given_up(tx, record, _concerned(record, source), ())
     home = next((copy.node_id for copy in records.copies_in_use(tx, record)), "")
     records.put(tx, replace(_raised(record), home=home, key=record.key or volume, moved_from=()))
+
+
+def start_empty(tx: Tx, volumes: Mapping[str, bool], node_id: str) -> None:
+    """Let the services of `volumes` go on without a lost node, whose files stay on its disk.
+
+    The value of a volume says whether it needs no backup. Then nobody has to choose between its
+    copies if the node returns.
+    """
+    for name, is_disposable in volumes.items():
+        forget(tx, name, node_id)
+        record = records.get(tx, name)
+        if is_disposable and (copy := record.find_copy(node_id)) is not None:
+            records.put(tx, records.with_copy(record, replace(copy, state=OLD)))
+        stop_misplaced_tasks(tx, name, is_chosen=False)
 
 
 def _keep_replicas_together(tx: Tx, volume: str) -> None:

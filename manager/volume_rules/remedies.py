@@ -3,10 +3,11 @@
 import datetime as dt
 import math
 import re
+from collections.abc import Sequence
 
 from common.byte_sizes import format_bytes
 from common.model import extension_labels
-from common.model.backups import BackupStatus
+from common.model.backups import BackupStatus, backup_version
 from common.model.node import Node
 from common.model.remedy import Remedy, Words, command, join_remedies
 from common.model.service import Service
@@ -82,18 +83,16 @@ def can_restore(view: View, service: Service, volume: str = "") -> bool:
     has_global = any(one.spec.mode.global_ is not None for one in all_)
     has_job = extension_labels.BACKUP_BY in service.spec.labels
     names = [volume] if volume else local_volumes.volume_record_names(service)
-    return (has_job or _is_in_repository(view, names)) and not has_global
+    return (has_job or is_in_repository(view, names)) and not has_global
 
 
-def _is_in_repository(view: View, volumes: list[str]) -> bool:
+def is_in_repository(view: View, volumes: list[str]) -> bool:
     return any((status := view.get(BackupStatus, name)) and status.made_at for name in volumes)
 
 
 def restore_remedy(view: View, service: Service, volume: str, *, needs_node: bool = True) -> Remedy:
     group = (
-        "backup"
-        if _is_in_repository(view, local_volumes.volume_record_names(service))
-        else "volume"
+        "backup" if is_in_repository(view, local_volumes.volume_record_names(service)) else "volume"
     )
     to = ("--to", "NODE") if needs_node else ()
     restore = command(group, "restore", service.spec.name, *to)
@@ -101,11 +100,34 @@ def restore_remedy(view: View, service: Service, volume: str, *, needs_node: boo
     return f"from {price}: " + with_blockers_stopped(view, volume, restore)
 
 
-def recover_remedy(view: View, volume: str, node_id: str) -> Remedy:
-    """Return the command that restores the volumes of a lost node, with what it costs `volume`."""
-    recover = command("node", "recover", nodes.unique_name_or_id(view, node_id))
+def recover_remedy(
+    view: View, volume: str, node_id: str, *, disposable: Sequence[str], unsaved: Sequence[str]
+) -> Remedy:
+    """Return the command that restores the volumes of a lost node, with what it costs `volume`.
+
+    Its services start with empty volumes in place of `disposable` and `unsaved`.
+    """
+    flags = (word for name in unsaved for word in ("--allow-empty", name))
+    recover = command("node", "recover", *flags, nodes.unique_name_or_id(view, node_id))
     price = _restore_price(view, volume)
+    if emptied := (*unsaved, *disposable):
+        price += f", and without the files of {', '.join(emptied)}"
     return f"if it is lost, go on from {price}: " + with_blockers_stopped(view, volume, recover)
+
+
+def last_good_remedy(view: View, volume: str) -> Remedy | None:
+    """Return the restore of a volume whose newest backup is in doubt, or None if it is not.
+
+    `node recover` refuses such a backup, and cannot choose a version.
+    """
+    status = view.get(BackupStatus, volume)
+    if status is None or status.loss is None:
+        return None
+    version = backup_version(status.loss.last_good)
+    restore = command("backup", "restore", "--version", version, "--to", "NODE", volume)
+    price = f"the backup of {newer_copies.format_time(status.loss.last_good)}"
+    why = f"as {volume} may have lost its data since"
+    return f"if it is lost, go on from {price}, {why}: " + restore
 
 
 def _restore_price(view: View, volume: str) -> str:

@@ -15,6 +15,7 @@ from cli.commands.volumes.volume_moves import (
     allow_empty_option,
     detach_option,
     machine_is_off_option,
+    old_home_query,
     old_host_option,
     reject_empty_value,
     stop_silent_homes,
@@ -79,7 +80,10 @@ def backup() -> None:
 )
 @click.option("--cacert", metavar="FILE", help="CA certificate of an S3 server with a private CA.")
 @click.option(
+    "-y",
+    "--yes",
     "--replace-key",
+    "replace_key",
     is_flag=True,
     help="Do not ask before the S3 key in the variables replaces the stored one.",
 )
@@ -273,6 +277,7 @@ def restore(
     query = _query([name])
     query |= {"version": version, "to": to, "from": source, "allowEmpty": list(allow_empty)}
     query |= {"path": path} if path else {}
+    query |= old_home_query(old_host, is_off=is_off)
     query["stopped"] = stop_silent_homes(client, query, old_host, is_off=is_off)
     route = "restore-path" if path else "restore"
     VolumeMoveWatcher(client, name, "restore").start(

@@ -1,12 +1,14 @@
 """Implements `shoal node recover`, which restores the volumes of a lost node on the others."""
 
-from collections.abc import Collection
+import shlex
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any, NamedTuple
 
 import click
 
 from cli.client.client import Client
 from cli.client.errors import ApiError, CliError
-from cli.commands.volumes.volume_moves import machine_is_off_option, old_host_option
+from cli.commands.volumes.volume_moves import machine_is_off_option, old_home_query, old_host_option
 from cli.deploy.consent import has_terminal
 from cli.machines import old_machine
 from cli.machines.old_machine import Home
@@ -21,20 +23,53 @@ from common.model.extension_labels import STACK
 WAIT_S = 300.0  # for the other services, once the restored ones run
 
 
+class _Flags(NamedTuple):
+    """What the user has typed, for the commands that this one advises."""
+
+    node: str
+    yes: bool
+    is_off: bool
+    old_host: str
+    allow_empty: tuple[str, ...]
+
+    @property
+    def command(self) -> str:
+        flags = ["--yes"] if self.yes else []
+        flags += ["--machine-is-off"] if self.is_off else []
+        flags += ["--old-host", self.old_host] if self.old_host else []
+        flags += (word for name in self.allow_empty for word in ("--allow-empty", name))
+        return shlex.join(("shoal", "node", "recover", *flags, self.node))
+
+
 @click.command()
 @click.option("-y", "--yes", is_flag=True, help="Do not ask.")
 @click.option("--dry-run", is_flag=True, help="Change nothing; show the plan, and try the machine.")
 @machine_is_off_option
 @old_host_option
+@click.option(
+    "--allow-empty",
+    metavar="VOLUME",
+    multiple=True,
+    help="Let this volume start empty if it has no backup. Its files stay on NODE.",
+)
 @click.argument("node")
 @pass_client
 def recover(
-    client: Client, yes: bool, dry_run: bool, is_off: bool, old_host: str, node: str
+    client: Client,
+    yes: bool,
+    dry_run: bool,
+    is_off: bool,
+    old_host: str,
+    allow_empty: tuple[str, ...],
+    node: str,
 ) -> None:
     """Restore the volumes of a lost node on other nodes.
 
     Lists the volumes for which services wait, with the age of their backups, and asks once. What
     was written after these backups is missing afterwards; it stays on the disk of NODE.
+
+    A volume with the label shoal.backup=off starts empty. Any other one without a backup keeps its
+    services and their volumes waiting for NODE, unless you name it with --allow-empty.
 
     A member of a group (shoal.replicated) that has a majority is not restored: a new member starts
     with an empty volume, and copies from the others.
@@ -45,15 +80,19 @@ def recover(
     The command ends when the services run and their routes answer. It exits with 1 if a volume is
     left waiting, such as one without a backup.
     """
-    home = _fetch_plan(client, node)
+    query = old_home_query(old_host, is_off=is_off) | {"allowEmpty": list(allow_empty)}
+    home = _fetch_plan(client, node, query)
     name = home["Hostname"]
+    for unknown in sorted({*allow_empty} - {volume["Name"] for volume in home["Volumes"]}):
+        click.echo(f"Warning: --allow-empty {unknown}: no service waits for it on {name}", err=True)
     if not home["Volumes"]:
         click.echo(f"No service waits for a volume on {name}.")
         return
     old_machine.show_volumes(home["Volumes"])
+    given = _Flags(node, yes=yes, is_off=is_off, old_host=old_host, allow_empty=allow_empty)
     restored = [volume for volume in home["Volumes"] if volume["To"]]
     if not restored:
-        raise CliError(f"no volume of {name} can be restored")
+        raise CliError(f"no volume of {name} can be restored{_way_on(home, given)}")
     daemon = None if home["HasLeft"] else old_machine.find_daemon(client, home, old_host)
     is_unknown = daemon is None and not (is_off or home["HasLeft"])
     if daemon is not None:
@@ -61,29 +100,51 @@ def recover(
     if dry_run:
         if is_unknown:
             click.echo(f"Warning: {old_machine.describe_unknown_state(home)}", err=True)
-        click.echo("Nothing was changed.")
+        click.echo(f"Nothing was changed{_way_on(home, given) or '.'}")
         return
-    _confirm(home, yes=yes, is_unknown=is_unknown)
+    _confirm(home, given, is_unknown=is_unknown)
     if daemon is not None:
         old_machine.stop_writers(daemon, home)
     targets = [f"{volume['Name']}={volume['To']}" for volume in restored]
-    query: dict[str, object] = {"to": targets, "stopped": [home["NodeID"]]}
+    query |= {"to": targets, "stopped": [home["NodeID"]]}
     _show_dns_advice(client, home)  # first, so that the change spreads during the restore
-    watcher = VolumeMoveWatcher(client, restored[0]["Name"], "restore", title=f"{name}'s volumes")
+    followed = min(restored, key=lambda volume: bool(volume.get("IsEmptied")))
+    watcher = VolumeMoveWatcher(client, followed["Name"], "restore", title=f"{name}'s volumes")
     watcher.start("POST", f"/shoal/nodes/{home['NodeID']}/recover", query, detach=False)
     left = [volume for volume in home["Volumes"] if not volume["To"]]
-    if needed := [volume["Name"] for volume in left if not volume.get("Group")]:
-        raise CliError(f"services still wait for {fmt.truncated_list(needed)}; see: shoal why")
-    short = {service for volume in left for service in volume["Services"]}
-    services = {service for volume in restored for service in volume["Services"]}
-    _wait_for_stacks(client, services, short)
+    needed = [volume for volume in left if not volume.get("Group")]
+    short = _services(left)
+    _wait_for_stacks(client, _services(restored), skipped=short, waiting=_services(needed))
+    if needed:
+        names = fmt.truncated_list([volume["Name"] for volume in needed])
+        done = {volume["Name"] for volume in restored}
+        rest = tuple(volume for volume in allow_empty if volume not in done)
+        given = given._replace(is_off=is_off or is_unknown, allow_empty=rest)
+        way = _way_on(home, given) or "; see: shoal why"
+        raise CliError(f"services still wait for {names}{way}")
     but = f", except for members of {fmt.truncated_list(sorted(short))}" if short else ""
     click.echo(f"The services of {name} run again{but}.")
 
 
-def _fetch_plan(client: Client, node: str) -> Home:
+def _services(volumes: Iterable[Mapping[str, Any]]) -> set[str]:
+    return {service for volume in volumes for service in volume["Services"]}
+
+
+def _way_on(home: Home, given: _Flags) -> str:
+    """Return the end of a sentence with the command for the volumes without a backup, or ""."""
+    names = [one["Name"] for one in home["Volumes"] if one.get("IsEmptied") and not one["To"]]
+    if not names:
+        return ""
+    again = given._replace(allow_empty=(*given.allow_empty, *names))
+    return (
+        f". Start {home['Hostname']}; or, to go on without the files of {', '.join(names)}: "
+        f"{again.command}"
+    )
+
+
+def _fetch_plan(client: Client, node: str, query: dict[str, object]) -> Home:
     try:
-        plan: Home = client.call("GET", f"/shoal/nodes/{node}/recover", patient=True)
+        plan: Home = client.call("GET", f"/shoal/nodes/{node}/recover", query=query, patient=True)
     except ApiError as error:
         if is_unknown_api_path(error):
             raise CliError(
@@ -93,14 +154,17 @@ def _fetch_plan(client: Client, node: str) -> Home:
     return plan
 
 
-def _confirm(home: Home, *, yes: bool, is_unknown: bool) -> None:
-    """Ask the only question. Raises CliError without a yes."""
-    if is_unknown and (yes or not has_terminal()):
-        raise old_machine.unknown_state_error(home)
-    if yes:
+def _confirm(home: Home, given: _Flags, *, is_unknown: bool) -> None:
+    """Ask the only question. Raises CliError without a confirmation."""
+    unattended = given._replace(yes=True, is_off=given.is_off or is_unknown).command
+    if is_unknown and (given.yes or not has_terminal()):
+        raise CliError(f"{old_machine.unknown_state_error(home)}: {unattended}")
+    if given.yes:
         return
     if not has_terminal():
-        raise CliError("nothing was restored; to go on without a terminal, add --yes")
+        raise CliError(
+            f"nothing was restored; to go on without a terminal, add --yes: {unattended}"
+        )
     if is_unknown:
         click.echo(f"Warning: {old_machine.describe_unknown_state(home)}.", err=True)
         question = f"Switch {home['Hostname']} off at your provider. To restore, then type 'off'"
@@ -121,11 +185,17 @@ def _show_dns_advice(client: Client, home: Home) -> None:
         )
 
 
-def _wait_for_stacks(client: Client, restored: Collection[str], skipped: Collection[str]) -> None:
-    """Wait for the stacks of the services `restored`, since a database has no route itself."""
+def _wait_for_stacks(
+    client: Client, restored: Collection[str], *, skipped: Collection[str], waiting: Collection[str]
+) -> None:
+    """Wait for the stacks of the services `restored`, since a database has no route itself.
+
+    A stack with a service in `waiting` cannot become ready.
+    """
     specs = [service["Spec"] for service in client.get("/services")]
     stack_of = {spec["Name"]: (spec.get("Labels") or {}).get(STACK) for spec in specs}
     stacks = {stack_of.get(name) for name in restored} - {None}
+    stacks -= {stack_of.get(name) for name in waiting}
     names = [
         spec["Name"]
         for spec in specs

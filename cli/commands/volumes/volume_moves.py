@@ -39,6 +39,12 @@ old_host_option = click.option(
 )
 
 
+def old_home_query(old_host: str, *, is_off: bool) -> dict[str, object]:
+    """Return the parameters with which the leader repeats these two flags in its advice."""
+    given = {"machineIsOff": is_off, "oldHost": old_host}
+    return {name: value for name, value in given.items() if value}
+
+
 def stop_silent_homes(
     client: Client, query: dict[str, object], old_host: str, *, is_off: bool
 ) -> list[str]:
@@ -143,6 +149,7 @@ def restore(
     Without that label, this is `shoal backup restore`. SERVICE may also be a volume or a stack.
     """
     query: dict[str, object] = {"version": version, "to": to, "allowEmpty": list(allow_empty)}
+    query |= old_home_query(old_host, is_off=is_off)
     asked = query | {"name": service, "job": True}
     query["stopped"] = stop_silent_homes(client, asked, old_host, is_off=is_off)
     path = f"/shoal/services/{service}/restore"

@@ -17,12 +17,13 @@ from common.model.task import Task, TaskState
 from common.protocol.exec import BackupDownload
 from common.volumes import service_kind
 from manager.backups.repository import RemoteRepository, find_backup_plan
-from manager.backups.restore import other_stack, replicated_groups, silent_homes
+from manager.backups.restore import other_stack, recovery_groups, replicated_groups, silent_homes
 from manager.backups.restore.from_backup_job import JobRestoreSource, TaskLogReader
 from manager.backups.restore.from_repository import RepositorySource
 from manager.backups.restore.new_members import NewMembers
 from manager.backups.restore.placement import (
     check_no_stranded_volumes,
+    disposable_volumes,
     driver_volume_warnings,
     stranded_volume_warnings,
 )
@@ -101,15 +102,16 @@ class RestoreCoordinator:
         changes = await self.prepare(request)
         return silent_homes.left_by(self._store.view(), changes)
 
-    async def prepare(self, *requests: RestoreRequest) -> list[PreparedChange]:
-        """Return a change for each request, node and source."""
+    async def prepare(self, *requests: RestoreRequest, reserved: int = 0) -> list[PreparedChange]:
+        """Return a change for each request, node and source. Others need `reserved` bytes there."""
         asked = [(request, part) for request in requests for part in await self._parts(request)]
         parts = [part for _, part in asked]
         ids = multi_node_changes.per_node_change_ids(self._ids.new(), len(parts))
         changes = [await self._plan(*pair, id) for pair, id in zip(asked, ids, strict=True)]
         changes = _hold_each_service_once(changes)
         for node in {part.node.id: part.node for part in parts}.values():
-            await self._check_room(node, [part for part in parts if part.node.id == node.id])
+            there = [part for part in parts if part.node.id == node.id]
+            await self._check_room(node, there, reserved)
         return changes
 
     async def prepare_download(self, request: RestoreRequest) -> tuple[str, BackupDownload]:
@@ -173,11 +175,11 @@ class RestoreCoordinator:
         _check_may_be_empty(request, [name for part in parts for name in part.volumes])
         return [replace(parts[0], notes=(*parts[0].notes, *excluded.values())), *parts[1:]]
 
-    async def _check_room(self, node: Node, parts: Sequence[NodeRestorePlan]) -> None:
-        needed, free = (
-            sum(part.room for part in parts),
-            await self._moves.disks.available_bytes(node.id),
-        )
+    async def _check_room(
+        self, node: Node, parts: Sequence[NodeRestorePlan], reserved: int
+    ) -> None:
+        needed = sum(part.room for part in parts)
+        free = max(await self._moves.disks.available_bytes(node.id) - reserved, 0)
         if needed <= free:
             return
         names = ", ".join(name for part in parts for name in part.volumes)
@@ -228,6 +230,13 @@ class RestoreCoordinator:
         if len(volumes) == 1 and move_plan.find_move_group(view, volumes[0], old).is_of_one_slot:
             restore = replace(restore, is_of_one_slot=True)
         held = tuple(services.values())
+        emptied = {}
+        if old.id != node.id and old.status.state is not NodeState.READY:
+            names = (*disposable_volumes(view, held, old), *request.emptied)
+            lost = (name for name in names if name not in (*volumes, *part.given_up))
+            emptied = {name: recovery_groups.is_disposable(view, name) for name in lost}
+            services |= {one.id: one for one in recovery_groups.followers(view, old.id, emptied)}
+            held = tuple(services.values())
         prepared = PreparedChange(
             change=restore,
             services=held,
@@ -237,14 +246,18 @@ class RestoreCoordinator:
             command=request.cli_command,
             backup_times=part.backup_times,
             given_up=part.given_up,
+            emptied=emptied,
+            room=part.room,
         )
         notes = [*part.notes, *_password_notes(request, held if not part.path else ())]
         if old.id != node.id:
             notes += driver_volume_warnings(view, prepared)
-            await self._moves.check_placement(held, restore, old, node)
+            stay = f"its files stay on {hostname_or_id(old)}"
+            notes += (f"volume {name} has no backup, and starts empty; {stay}" for name in emptied)
+            await self._moves.check_placement(held, restore, old, node, emptied)
             notes += (
                 *constraint_warnings(held, old, node),
-                *stranded_volume_warnings(view, prepared),
+                *stranded_volume_warnings(view, prepared, request),
             )
         if part.members:
             services |= {service.id: service for service in part.members}
@@ -334,9 +347,9 @@ def _password_notes(request: RestoreRequest, services: Sequence[Service]) -> Ite
         for service in services
         if service_kind.classify_service(service).is_database_server
     ]
-    if request.source and services:
+    if request.source and names:
         yield (
-            f"{', '.join(names) or 'a database in these files'} now has the accounts and passwords "
+            f"{', '.join(names)} now has the accounts and passwords "
             f"of {request.source}, whatever its variables and secrets say; change them in the "
             "database, or give them to its clients"
         )

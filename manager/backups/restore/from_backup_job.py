@@ -183,7 +183,7 @@ class JobRestoreSource:
                 )
             )
         if empty := empty_volume_guard.unexpected_empty_volumes(found, request.may_be_empty):
-            again = replace(request, may_be_empty=(*request.may_be_empty, *empty)).cli_command
+            again = replace(request, may_be_empty=(*request.may_be_empty, *empty)).advised_command
             raise Conflict(
                 f"the restore command has left volume {', '.join(empty)} empty; it has to write to "
                 f"{VOLUMES}/{empty[0]}, and the backup may have the files under another name. If "

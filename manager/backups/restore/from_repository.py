@@ -137,7 +137,7 @@ class RepositorySource:
         groups = [
             [target.name for target in group]
             for group in coverage.group_by_writers(coverage.covered_volumes(view))
-            if coverage.own_interval(group)
+            if coverage.own_interval(group) or request.volumes  # `node recover` takes the newest
         ]
         found = snapshot_selection.choose_for_intervals(
             self._repository.plan, snapshots, sources.values(), request.version, groups
@@ -167,7 +167,7 @@ class RepositorySource:
             unknown = [one.volume for one in sizes if one.before < 0]
             allowed |= _anonymous(self._view, unknown)
         if empty := empty_volume_guard.unexpected_empty_volumes(sizes, allowed):
-            again = replace(request, may_be_empty=(*request.may_be_empty, *empty)).cli_command
+            again = replace(request, may_be_empty=(*request.may_be_empty, *empty)).advised_command
             raise Conflict(
                 f"version {backup_version(chosen[empty[0]].made_at)} of {', '.join(empty)} is "
                 "empty; "

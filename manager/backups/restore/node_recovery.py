@@ -5,89 +5,108 @@ The member of a group is not restored, because the other members have newer file
 
 import collections
 from collections.abc import AsyncGenerator, Mapping, Sequence
-from typing import NamedTuple
+from functools import partial
 
 from msgspec.structs import replace
 
 from common.errors import Conflict, Invalid, NotFound, describe_error
 from common.model.node import Node
 from common.model.remedy import command
-from common.model.service import Service
 from common.model.task import Task, TaskSpec
-from common.model.volume import CopyState, VolumeRecord
+from common.model.volume import CopyState, VolumeRecord, is_bind_record_name
 from manager.api.nodes import find_node
 from manager.backups import coverage
-from manager.backups.restore import silent_homes
+from manager.backups.restore import recovery_groups, silent_homes
 from manager.backups.restore.coordinator import RestoreCoordinator
+from manager.backups.restore.recovery_groups import RecoveryGroup
 from manager.backups.restore.request import RestoreRequest
 from manager.backups.restore.silent_homes import SilentHome, WaitingVolume
 from manager.queries import nodes
-from manager.specs.local_volumes import HOME
+from manager.store.store import Store, Tx
 from manager.store.view import View
 from manager.volume_operations import move_plan
 from manager.volume_operations.prepared_change import PreparedChange, Progress
-from manager.volume_rules import consumers, records, remedies, sharing, spare_volumes
-from manager.volume_rules.sharing import SharingMode
+from manager.volume_rules import record_updates, remedies, spare_volumes
 
 NODES_TRIED_MAX = 3  # for each group, since each try reads the repository
-
-
-class _Group(NamedTuple):
-    """Volumes that have to go to one node, because they have services in common."""
-
-    volumes: tuple[str, ...]
-    services: dict[str, Service]  # by name
+ANY_NODE = "any node"  # the scheduler chooses it, if nothing is restored
 
 
 class NodeRecovery:
     """Serves one request. Raises Conflict, Invalid, NotFound or Unavailable, with the remedy."""
 
-    def __init__(self, view: View, restores: RestoreCoordinator, node: str) -> None:
-        self._view = view
+    def __init__(
+        self,
+        store: Store,
+        restores: RestoreCoordinator,
+        node: str,
+        *,
+        may_be_empty: Sequence[str] = (),
+        old_home_flags: Sequence[str] = (),
+    ) -> None:
+        """`may_be_empty`: the volumes that the user lets start empty if they have no backup."""
+        self._store = store
+        self._view = view = store.view()
         self._restores = restores
         self._node = _find_lost_node(view, node)
-        self._waiting = _waiting_services(view, self._node.id)
+        self._may_be_empty = may_be_empty
+        self._old_home_flags = tuple(old_home_flags)
+        self._waiting = recovery_groups.waiting_services(view, self._node.id)
         owners = {name: spare_volumes.find_owner(view, name) for name in sorted(self._waiting)}
         self._members = {name: owner for name, owner in owners.items() if owner is not None}
 
     async def plan(self) -> SilentHome:
         view, volumes = self._view, list[WaitingVolume]()
         load = collections.Counter(task.node_id for task in view.all(Task) if nodes.is_placed(task))
-        for group in self._groups():
-            try:
-                changes = await self._choose_node(group, load)
-            except (Conflict, Invalid, NotFound) as error:
-                volumes += (self._stays(name, describe_error(error)) for name in group.volumes)
+        reserved = collections.Counter[str]()
+        for group in recovery_groups.find_groups(view, self._node.id):
+            if group.blockers(self._may_be_empty):
+                volumes += self._blocked(group)
+            elif not group.saved:
+                volumes += self._plan_without_restore(group)
             else:
+                try:
+                    changes = await self._choose_node(group, load, reserved)
+                except (Conflict, Invalid, NotFound) as error:
+                    volumes += self._failed(group, describe_error(error))
+                    continue
+                node_id = changes[0].destination.id
                 volumes += silent_homes.restored_volumes(view, changes)
-                load[changes[0].destination.id] += len(group.services)
+                volumes += self._emptied(group, nodes.unique_name_or_id(view, node_id))
+                load[node_id] += len(group.services)
+                reserved[node_id] += sum(prepared.room for prepared in changes)
         volumes += await self._plan_members()
-        for name in sorted(self._waiting.keys() - {volume.name for volume in volumes}):
-            forget = command("volume", "forget", name)
-            volumes.append(self._stays(name, f"it has no backup; to start empty: {forget!s}"))
         return silent_homes.describe_home(self._node, volumes)
 
     async def start(
         self, targets: Mapping[str, str], stopped_nodes: Sequence[str]
     ) -> AsyncGenerator[Progress, None]:
-        """Restore the volumes of a plan, on the nodes in `targets`. It outlasts its client."""
-        groups = [group for group in self._groups() if targets.keys() >= {*group.volumes}]
+        """Carry out a plan, with the nodes in `targets`. It outlasts its client."""
+        groups = [
+            group
+            for group in recovery_groups.find_groups(self._view, self._node.id)
+            if targets.keys() >= {*group.volumes} and not group.blockers(self._may_be_empty)
+        ]
         renewed = [name for name in self._members if name in targets]
-        restored = [name for group in groups for name in group.volumes]
-        if not targets or targets.keys() != {*renewed, *restored}:
+        planned = [name for group in groups for name in group.volumes]
+        if not targets or targets.keys() != {*renewed, *planned}:
             raise Conflict("other volumes wait for the node than in the plan; repeat the command")
-        if renewed and self._node.id not in stopped_nodes:
+        only_empty = [name for group in groups if not group.saved for name in group.volumes]
+        if (renewed or only_empty) and self._node.id not in stopped_nodes:
             name = nodes.hostname_or_id(self._node)
-            raise Conflict(f"{name} may still run its members; stop them, and name it in `stopped`")
-        if not groups:
-            await self._restores.new_members.start(self._node.id, renewed)
-            return _done()
-        requests = [_request(group, targets[group.volumes[0]]) for group in groups]
-        again = command("node", "recover", nodes.unique_name_or_id(self._view, self._node.id))
-        changes = await self._restores.prepare(*requests)
-        changes = [replace(prepared, command=str(again)) for prepared in changes]
+            what = "members" if renewed else "tasks"
+            raise Conflict(f"{name} may still run its {what}; stop them, and name it in `stopped`")
+        restored = [group for group in groups if group.saved]
+        requests = [self._request(group, targets[group.saved[0]]) for group in restored]
+        changes = await self._restores.prepare(*requests) if requests else []
         if renewed:
             await self._restores.new_members.start(self._node.id, renewed)
+        if only_empty:
+            await self._store.update(partial(_start_empty, self._node, only_empty))
+        if not changes:
+            return _done()
+        again = command("node", "recover", nodes.unique_name_or_id(self._view, self._node.id))
+        changes = [replace(prepared, command=str(again)) for prepared in changes]
         return self._restores.start(changes, stopped_nodes, background=True)
 
     async def _plan_members(self) -> list[WaitingVolume]:
@@ -110,46 +129,83 @@ class NodeRecovery:
                 volumes.append(self._stays(name, obstacle))
         return volumes
 
-    def _groups(self) -> list[_Group]:
-        groups: list[_Group] = []
-        for name in filter(self._has_backup, self._waiting):
-            users = consumers.services_mounting(self._view, name)
-            new = _Group((name,), {service.spec.name: service for service in users})
-            for other in [g for g in groups if g.services.keys() & new.services.keys()]:
-                groups.remove(other)
-                new = _Group(other.volumes + new.volumes, other.services | new.services)
-            groups.append(new)
-        return groups
+    def _blocked(self, group: RecoveryGroup) -> list[WaitingVolume]:
+        """Return the volumes of a group in which some have no backup."""
+        blockers = group.blockers(self._may_be_empty)
+        beside = f"its services also need {', '.join(blockers)}"
+        return [
+            replace(self._stays(name, _lack(name)), is_emptied=True)
+            if name in blockers
+            else self._stays(name, beside)
+            for name in group.volumes
+        ]
 
-    def _has_backup(self, name: str) -> bool:
-        view, record = self._view, records.get(self._view, name)
-        if name in self._members:
-            return False
-        if record.is_bind_mount or record.home != self._node.id or coverage.is_excluded(view, name):
-            return False
-        return any(remedies.can_restore(view, service, name) for service in self._waiting[name])
+    def _failed(self, group: RecoveryGroup, error: str) -> list[WaitingVolume]:
+        """Return the volumes of a group whose restore is refused, perhaps for lack of an option."""
+        first, *others = group.volumes
+        by_hand = replace(self._request(group, "NODE"), may_be_empty=()).advised_command
+        obstacle = f"{error}. To choose the node or the version: {by_hand}"
+        beside = (self._stays(name, f"its services also need {first}") for name in others)
+        return [self._stays(first, obstacle), *beside]
 
-    async def _choose_node(self, group: _Group, load: Mapping[str, int]) -> list[PreparedChange]:
+    def _plan_without_restore(self, group: RecoveryGroup) -> list[WaitingVolume]:
+        view = self._view
+        for name, service in group.services.items():
+            spec = service.spec.task_template
+            if all(nodes.placement_blocker(view, node.id, spec) for node in view.all(Node)):
+                obstacle = f"no other node may run {name}; see: shoal why {name}"
+                return [self._stays(volume, obstacle) for volume in group.volumes]
+        return self._emptied(group, ANY_NODE)
+
+    def _emptied(self, group: RecoveryGroup, to: str) -> list[WaitingVolume]:
+        stay = f"It starts empty, and its files stay on {nodes.hostname_or_id(self._node)}"
+        reasons = dict.fromkeys(group.disposable, "it has the label shoal.backup=off")
+        reasons |= {name: _lack(name) for name in group.unsaved}
+        return [
+            replace(self._stays(name, f"{reason}. {stay}"), to=to, is_emptied=True)
+            for name, reason in reasons.items()
+        ]
+
+    async def _choose_node(
+        self, group: RecoveryGroup, load: Mapping[str, int], reserved: Mapping[str, int]
+    ) -> list[PreparedChange]:
         """Return the restore on the node with the fewest tasks that can run the services."""
         view = self._view
         usable = [n for n in view.all(Node) if not nodes.placement_blocker(view, n.id, TaskSpec())]
         usable.sort(key=lambda node: (self._is_excluded(group, node), load[node.id], node.id))
         errors = []
         for node in usable[:NODES_TRIED_MAX]:
+            request = self._request(group, nodes.unique_name_or_id(view, node.id))
             try:
-                to = nodes.unique_name_or_id(view, node.id)
-                return await self._restores.prepare(_request(group, to))
+                return await self._restores.prepare(request, reserved=reserved[node.id])
             except Conflict as error:
                 errors.append(error)
         raise next(iter(errors), Conflict("no other node takes tasks; see: shoal node ls"))
 
-    def _is_excluded(self, group: _Group, node: Node) -> bool:
+    def _is_excluded(self, group: RecoveryGroup, node: Node) -> bool:
         try:
             for service in group.services.values():
                 move_plan.check_constraints(service, self._node, node)
         except Conflict:
             return True
         return False
+
+    def _request(self, group: RecoveryGroup, to: str) -> RestoreRequest:
+        view = self._view
+        stored = [name for name in group.saved if remedies.is_in_repository(view, [name])]
+        needs_job = any(n not in stored or coverage.is_excluded(view, n) for n in group.saved)
+        # An empty snapshot is of a volume that was empty, and here it replaces no files. But a job
+        # that restores nothing may be broken.
+        trusted = () if needs_job else stored
+        return RestoreRequest(
+            name=min(service.spec.name for service in self._waiting[group.saved[0]]),
+            volumes=group.saved,
+            to=to,
+            prefers_job=needs_job,
+            may_be_empty=tuple(n for n in group.saved if n in (*trusted, *self._may_be_empty)),
+            emptied=group.emptied,
+            old_home_flags=self._old_home_flags,
+        )
 
     def _stays(self, name: str, obstacle: str) -> WaitingVolume:
         services = tuple(sorted(service.spec.name for service in self._waiting[name]))
@@ -160,8 +216,17 @@ async def _done() -> AsyncGenerator[Progress, None]:
     yield Progress(is_done=True)
 
 
-def _request(group: _Group, to: str) -> RestoreRequest:
-    return RestoreRequest(name=next(iter(group.services)), volumes=group.volumes, to=to)
+def _lack(volume: str) -> str:
+    if is_bind_record_name(volume):
+        return "it is a bind mount, which no backup covers"
+    return "it has no backup that can be restored"
+
+
+def _start_empty(node: Node, volumes: Sequence[str], tx: Tx) -> None:
+    if nodes.is_ready(tx, node.id):
+        raise Conflict(f"{nodes.hostname_or_id(node)} is back, so its services go on there")
+    emptied = {name: recovery_groups.is_disposable(tx, name) for name in volumes}
+    record_updates.start_empty(tx, emptied, node.id)
 
 
 def _find_lost_node(view: View, ref: str) -> Node:
@@ -182,22 +247,3 @@ def _find_lost_node(view: View, ref: str) -> Node:
             "them elsewhere: shoal volume move VOLUME NODE"
         )
     return node
-
-
-def _waiting_services(view: View, node_id: str) -> dict[str, list[Service]]:
-    """Return the services that run only with the files on a node, by volume."""
-    waiting = {}
-    for record in records.list_on_node(view, node_id):
-        copy = record.find_copy(node_id)
-        if copy is None or copy.state is not CopyState.USED:
-            continue
-        services = [
-            service
-            for service in consumers.services_mounting(view, record.id)
-            if record.home == node_id or consumers.consumer_name(service) in copy.users
-            if sharing.sharing_mode(view, service, record) is not SharingMode.EACH
-            if sharing.service_policy(view, service) == HOME
-        ]
-        if services:
-            waiting[record.id] = services
-    return waiting

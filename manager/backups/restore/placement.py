@@ -6,14 +6,15 @@ from msgspec.structs import replace
 
 from common.errors import Conflict
 from common.model.node import Node
+from common.model.remedy import command
 from common.model.service import Service
 from common.model.task import Task, TaskSpec
+from common.model.volume import is_bind_record_name
 from manager.api.nodes import find_node
-from manager.backups import coverage
 from manager.backups.jobs.job_specs import volume_driver
+from manager.backups.restore import recovery_groups
 from manager.backups.restore.request import RestoreRequest
 from manager.queries import nodes
-from manager.queries.backup_job_template import find_backup_template
 from manager.queries.nodes import hostname_or_id, placement_blocker
 from manager.specs import local_volumes
 from manager.specs.local_volumes import NamedVolume, VolumeScope
@@ -21,7 +22,7 @@ from manager.store.store import View
 from manager.volume_operations import move_plan
 from manager.volume_operations.move_checks import uncopied_volume_warnings
 from manager.volume_operations.prepared_change import PreparedChange
-from manager.volume_rules import homes, records
+from manager.volume_rules import homes, records, remedies
 
 
 def source_and_target_nodes(
@@ -31,7 +32,7 @@ def source_and_target_nodes(
 
     The first is `home`, if given, and may be down or removed. Raises Conflict and NotFound.
     """
-    to, elsewhere = request.to, replace(request, to="NODE", path="").cli_command
+    to, elsewhere = request.to, replace(request, to="NODE", path="").advised_command
     found = homes.locate_all(view, service, local_volumes.initial_slots(service)[0])
     tasks = [task for task in view.find(Task, service_id=service.id) if task.node_id]
     places = [each.node_id for each in found] if found else [t.node_id for t in reversed(tasks)]
@@ -81,25 +82,34 @@ def driver_volume_warnings(view: View, prepared: PreparedChange) -> Iterator[str
     return uncopied_volume_warnings(view, staying, services, old, new)
 
 
-def stranded_volume_warnings(view: View, prepared: PreparedChange) -> list[str]:
-    """Return a note for each other volume on the lost node for which a service will still wait.
+def disposable_volumes(view: View, services: Iterable[Service], old: Node) -> list[str]:
+    """Return the volumes that need no backup, but would keep `services` on the lost node."""
+    names = (name for service in services for name in _volumes_at(view, service, old))
+    return [name for name in dict.fromkeys(names) if recovery_groups.is_disposable(view, name)]
 
-    Raises Conflict for one that no restore brings back.
-    """
-    old, new, notes = prepared.source, prepared.destination, {}
+
+def stranded_volume_warnings(
+    view: View, prepared: PreparedChange, request: RestoreRequest
+) -> list[str]:
+    """Return a note for each other volume on the lost node for which a service will still wait."""
+    old, notes = prepared.source, {}
+    to = nodes.unique_name_or_id(view, prepared.destination.id)
+    settled = (*prepared.change.volume_names, *prepared.given_up, *prepared.emptied)
     for service in prepared.affected_services:
-        for at in homes.locate_all(view, service, local_volumes.initial_slots(service)[0]):
-            is_settled = at.volume in (*prepared.change.volume_names, *prepared.given_up)
-            if at.node_id != old.id or is_settled:
+        for name in _volumes_at(view, service, old):
+            if name in settled:
                 continue
-            needs = f"service {service.spec.name} also needs {at.volume} from {at.hostname}"
-            if coverage.is_excluded(view, at.volume) and not find_backup_template(view, service):
-                raise Conflict(
-                    f"{needs}, which has no backups; to let that volume start empty, first run: "
-                    f"shoal volume forget {at.volume}"
-                )
-            command = RestoreRequest(
-                name=at.volume, to=nodes.unique_name_or_id(view, new.id)
-            ).cli_command
-            notes[at.volume] = f"{needs}, and waits until you run: {command}"
+            needs = f"service {service.spec.name} also needs {name} from {hostname_or_id(old)}"
+            if remedies.can_restore(view, service, name) and not is_bind_record_name(name):
+                flags = request.old_home_flags
+                restore = RestoreRequest(name=name, to=to, old_home_flags=flags).advised_command
+                notes[name] = f"{needs}, and waits until you run: {restore}"
+            else:
+                forget = command("volume", "forget", name)
+                notes[name] = f"{needs}, which has no backup; to let it start empty: {forget!s}"
     return [*notes.values()]
+
+
+def _volumes_at(view: View, service: Service, node: Node) -> list[str]:
+    found = homes.locate_all(view, service, local_volumes.initial_slots(service)[0])
+    return [at.volume for at in found if at.node_id == node.id]

@@ -172,7 +172,7 @@ def _elsewhere(
     if not request.to:
         raise Conflict(
             f"no member of {group.name} has its volume on a node that is ready; choose a node for "
-            f"the first one: {replace(request, to='NODE').cli_command}"
+            f"the first one: {replace(request, to='NODE').advised_command}"
         )
     node = find_node(view, request.to)
     move_plan.check_node_usable(node, is_new=True)

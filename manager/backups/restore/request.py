@@ -23,10 +23,21 @@ class RestoreRequest(msgspec.Struct, frozen=True, kw_only=True):
     prefers_job: bool = False  # decides for a service that has both kinds of backups
     volumes: tuple[str, ...] = ()  # if given, exactly these, and `name` is only for messages
     stopped_nodes: tuple[str, ...] = ()  # ids of silent homes that, says the client, write no more
+    emptied: tuple[str, ...] = ()  # other volumes of the services, which the user gives up
+    old_home_flags: tuple[str, ...] = ()  # such as --machine-is-off, as the user has given them
 
     @property
     def cli_command(self) -> str:
-        flags = [*(("--version", self.version) if self.version != LATEST else ())]
+        """Return the command by which a repeated request finds its running restore."""
+        return self._command(())
+
+    @property
+    def advised_command(self) -> str:
+        """Return the command for advice, which would be refused without `old_home_flags`."""
+        return self._command(self.old_home_flags)
+
+    def _command(self, first: tuple[str, ...]) -> str:
+        flags = [*first, *(("--version", self.version) if self.version != LATEST else ())]
         flags += ("--to", self.to) if self.to else ()
         flags += ("--from", self.source) if self.source else ()
         flags += ("--path", self.path) if self.path else ()

@@ -34,6 +34,9 @@ class WaitingVolume(Model, frozen=True, kw_only=True):
     to: str  # the node's name, or its id if that is ambiguous
     obstacle: str  # with the remedy
     group: str = ""  # if not empty, the volume is not restored: a new member copies from this group
+    # With `to`, it starts empty, and `obstacle` says why. Without, it has no backup, and waits
+    # until the user allows that.
+    is_emptied: bool = False
 
 
 class SilentHome(Model, frozen=True, kw_only=True):

@@ -128,7 +128,13 @@ class BackupRepositoryRoutes:
 
         manager = leading_manager(self._daemon)
         restores = manager.leader_components.restores
-        return NodeRecovery(manager.store.view(), restores, request.match_info["id"])
+        return NodeRecovery(
+            manager.store,
+            restores,
+            request.match_info["id"],
+            may_be_empty=request.query.getall("allowEmpty", []),
+            old_home_flags=_old_home_flags(request),
+        )
 
     async def copy_from_backup(self, request: web.Request) -> web.StreamResponse:
         """Like `POST /services/{id}/copy-from`, for `path` in the backup `version`."""
@@ -171,4 +177,13 @@ def _read(request: web.Request, name: str) -> "RestoreRequest":
         path=request.query.get("path", ""),
         may_be_empty=tuple(request.query.getall("allowEmpty", [])),
         stopped_nodes=tuple(request.query.getall("stopped", [])),
+        old_home_flags=_old_home_flags(request),
     )
+
+
+def _old_home_flags(request: web.Request) -> tuple[str, ...]:
+    """Return the flags that advised commands have to repeat. They have no other effect here."""
+    flags = ["--machine-is-off"] if params.flag(request, "machineIsOff") else []
+    if host := request.query.get("oldHost"):
+        flags += ("--old-host", host)
+    return tuple(flags)

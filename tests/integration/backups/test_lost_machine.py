@@ -9,8 +9,12 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 
 
 def test_a_partition_leaves_one_writer_and_the_newer_rows_come_back(cluster: Cluster) -> None:
-    result = lost_database.play(cluster, lost_database.ROWS["database-cut"])
+    result = lost_database.play(cluster, lost_database.ROWS["database-cut"], has_caches=True)
     assert not list(result.broken()), result.output
     assert result.lost
     assert "from the DNS records of shop.test" in result.output
-    assert "m2 has newer files" in " ".join(result.output.split())
+    said = " ".join(result.output.split())
+    assert "m2 may have newer files" in said
+    assert "shop_cache shop_db none: starts empty" in said
+    assert "shop_pages shop_web none: starts empty any node" in said
+    assert "The services of m2 run again." in said

@@ -105,7 +105,7 @@ class Commands:
             case ["volume", "restore", service]:
                 await self._restore(service, one.get("--to", ""))
             case ["node", "recover", name]:
-                await self._recover(name)
+                await self._recover(name, [text for flag, text in flags if flag == "--allow-empty"])
             case ["volume", "cancel", name]:
                 self._say(await self._cluster.moves.runner.cancel(name))
             case ["volume", "wait", name]:
@@ -237,13 +237,20 @@ class Commands:
         asked = replace(asked, stopped_nodes=tuple(map(self._fence, homes)))
         await self._follow(await restores.restore(asked, background=True))
 
-    async def _recover(self, name: str) -> None:
+    async def _recover(self, name: str, may_be_empty: Sequence[str]) -> None:
         """Do what `cli/commands/cluster/node_recover.py` does."""
-        home = await NodeRecovery(self._cluster.store.view(), self._cluster.restores, name).plan()
+
+        def recovery() -> NodeRecovery:
+            cluster = self._cluster
+            return NodeRecovery(cluster.store, cluster.restores, name, may_be_empty=may_be_empty)
+
+        home = await recovery().plan()
         if targets := {volume.name: volume.to for volume in home.volumes if volume.to}:
-            stopped = [self._fence(home)]
-            recovery = NodeRecovery(self._cluster.store.view(), self._cluster.restores, name)
-            await self._follow(await recovery.start(targets, stopped))
+            steps = await recovery().start(targets, [self._fence(home)])
+            for volume in home.volumes:
+                if volume.to and volume.is_emptied:
+                    self._judge.chose(_on_disk(volume.name), None)
+            await self._follow(steps)
         elif home.volumes:
             raise Conflict(home.volumes[0].obstacle)
 

@@ -312,7 +312,7 @@ async def test_no_dump_is_written_while_the_last_one_is_copied(disks, nodes):
             run.cancel()
 
 
-async def test_a_restore_names_the_volume_without_which_its_service_would_wait(disks, nodes):
+async def test_a_restore_away_from_a_lost_node_does_not_wait_for_a_cache(disks, nodes):
     off = VolumeOptions(labels={"shoal.backup": "off"})
     cache = Mount(source="cache", target="/c", volume_options=off)
     db = await mounting(disks, "db", cache, Mount(source="data", target="/d"))
@@ -321,9 +321,6 @@ async def test_a_restore_names_the_volume_without_which_its_service_would_wait(d
     [home] = disks.where(db)
     await disks.node(home, state=NodeState.DOWN)
     assert f"shoal node recover {home}" in disks.why(db)
-    with pytest.raises(Conflict, match="first run: shoal volume forget cache"):
-        await nodes.restore("db", to=other(home))
-    await disks.homes.forget("cache")
     assert await nodes.restore("db", to=other(home)) == ""
     await disks.rest()
     assert (disks.where(db), disks.stale) == ([other(home)], [f"cache on {other(home)}"])

@@ -3,7 +3,6 @@
 import pytest
 
 from common.errors import Conflict
-from common.model.backups import BackupStatus
 from common.model.node import NodeState
 from common.model.task import Task, TaskState
 from common.protocol.local_volumes import OFFER
@@ -42,12 +41,9 @@ async def test_a_move_waits_for_the_end_of_the_backup_that_it_stops(
     assert disks.where(db) == [other(home)]
 
 
-async def test_a_move_from_a_lost_node_names_the_restore_that_works(disks: Disks) -> None:
+async def test_a_move_from_a_lost_node_points_to_the_diagnosis_of_its_service(disks: Disks) -> None:
     db = await disks.create()
     [home] = disks.where(db)
     await disks.node(home, state=NodeState.DOWN)
-    with pytest.raises(Conflict, match=r"which is down; see: shoal why$"):
-        await disks.move("data", other(home))
-    await disks.world.put(BackupStatus(id="data", made_at=db.created_at))
-    with pytest.raises(Conflict, match="shoal node recover"):
+    with pytest.raises(Conflict, match=r"which is down; .* see: shoal why db$"):
         await disks.move("data", other(home))

@@ -522,7 +522,8 @@ async def test_a_restore_replaces_a_lost_home(disks: Disks, is_removed, is_pinne
         await disks.node(home, state=READY)
     await disks.update(db)
     assert (disks.where(db), disks.stale) == ([to], [])
-    assert f"backup of its volume data, and {home} has newer files" in disks.why(db)
+    has = "may have" if is_removed else "has"
+    assert f"backup of its volume data, and {home} {has} newer files" in disks.why(db)
     job = disks.world.services.get("db-backup")
     assert constraints(job.spec.task_template) == (f"node.id in ({to})",)
 

@@ -136,3 +136,31 @@ def test_members_are_fenced_and_one_without_a_node_is_no_failure(machines):
     assert "will be missing" not in output
     assert output.endswith("run again, except for members of pg.\n")
     assert machines.changes == [(OLD, ["pg-1"]), (MANAGER, ["id2"])]
+
+
+def test_volumes_that_start_empty_are_named_and_fenced(machines):
+    cache = {"Name": "cache", "BackupAt": None, "IsEmptied": True, "Obstacle": "it starts empty"}
+    machines.home["Volumes"].append(DATA | cache)
+    machines.host_names[OLD], machines.node_ids[OLD] = "m2", "id2"
+    output = shoal(RECOVER)
+    assert "none: starts empty" in output
+    assert output.endswith("run again.\n")
+    assert machines.changes == [(OLD, ["data", "cache"]), (MANAGER, ["id2"])]
+
+
+@pytest.mark.parametrize("others", [[], [DATA | {"Obstacle": ""}]])
+def test_the_advice_for_a_volume_without_a_backup_repeats_the_flags(machines, others):
+    logs = {"Name": "logs", "To": "", "IsEmptied": True, "Obstacle": "it has no backup"}
+    machines.home["Volumes"] = [*others, DATA | logs]
+    again = "shoal node recover --yes --machine-is-off --old-host ssh://far --allow-empty logs m2"
+    assert shoal(f"{RECOVER} --machine-is-off --old-host ssh://far").endswith(again)
+
+
+def test_one_refusal_names_all_flags_that_a_script_lacks(machines):
+    again = shoal("node recover m2").rpartition(": shoal ")[2]
+    assert shoal(again).endswith("run again.\n")
+
+
+def test_a_name_for_which_nothing_waits_is_reported(machines):
+    said = shoal(f"{RECOVER} --machine-is-off --allow-empty lgos")
+    assert "--allow-empty lgos: no service waits for it on m2" in said

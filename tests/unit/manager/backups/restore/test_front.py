@@ -72,19 +72,20 @@ async def test_staging_gets_a_queue_only_by_name(disks, nodes):
     said = [step.step async for step in steps]
     assert replaced(disks) == {"stage_db-data"}
     assert any(line.endswith(": shoal backup restore --from shop stage_jobs-data") for line in said)
+    assert any("stage_db now has the accounts and passwords of shop" in line for line in said)
     assert any(line.endswith(": shoal stack reset-password stage db") for line in said)
     steps = await nodes.restores.restore(RestoreRequest(name="stage_jobs-data", source="shop"))
     assert await error_of(steps) == ""
     assert replaced(disks) == {"stage_db-data", "stage_jobs-data"}
 
 
-async def test_staging_hears_of_the_passwords_and_leaves_shared_volumes(disks, nodes, shop):
+async def test_staging_leaves_shared_volumes(disks, nodes, shop):
     await deploy(disks, "stage")
     await disks.create("stage_mail", "stage_mails", "shop_files", labels={STACK: "stage"})
     steps = await nodes.restores.restore(RestoreRequest(name="stage", source="shop"))
     said = "\n".join([step.step async for step in steps])
     assert replaced(disks) == {"stage_db", "stage_files", "stage_logs"}
-    assert "the accounts and passwords of shop" in said
+    assert "passwords" not in said  # none of these images is a database
     assert "volume shop_files is not restored" in said
     assert "volume stage_mails is not restored, because it has no backup" in said
 

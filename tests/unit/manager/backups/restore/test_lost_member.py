@@ -26,7 +26,7 @@ async def create(disks, **more):
 
 
 def recovery(nodes, node):
-    return NodeRecovery(nodes.store.view(), nodes.restores, node)
+    return NodeRecovery(nodes.store, nodes.restores, node)
 
 
 async def test_a_lost_member_gets_an_empty_volume_instead_of_its_backup(disks, nodes):

@@ -48,7 +48,7 @@ async def lose(disks):
 
 
 def recovery(nodes):
-    return NodeRecovery(nodes.store.view(), nodes.restores, "n1")
+    return NodeRecovery(nodes.store, nodes.restores, "n1")
 
 
 async def recover(nodes, stopped=("n1",)):
@@ -75,7 +75,7 @@ async def test_the_volumes_are_spread_and_those_without_a_backup_are_named(disks
     plan = {volume.name: volume for volume in (await recovery(nodes).plan()).volumes}
     assert {name for name in plan if plan[name].backup_at} == SAVED
     assert plan["shop_files"].to == plan["shop_logs"].to != plan["shop_db"].to
-    assert "shoal volume forget shop_later" in plan["shop_later"].obstacle
+    assert "it has no backup" in plan["shop_later"].obstacle
     assert not nodes.done(actions.RESTORE)
 
     assert await recover(nodes) == ""

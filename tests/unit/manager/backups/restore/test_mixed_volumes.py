@@ -1,0 +1,259 @@
+"""Tests that one `node recover` brings services back, whatever mix of volumes they have."""
+
+import re
+
+import pytest
+from msgspec.structs import replace
+
+from common.errors import Conflict
+from common.model.backups import BackupStatus, DataLoss
+from common.model.extension_labels import STACK, VOLUMES
+from common.model.mounts import Mount, VolumeOptions
+from common.model.node import NodeState
+from common.model.service import AnonymousVolume, Service
+from common.model.task import ContainerSpec
+from common.protocol import backups as actions
+from manager.backups.restore.node_recovery import NodeRecovery
+from manager.backups.restore.request import RestoreRequest
+from manager.diagnosis.checks import run_checks
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.orchestrator import kept_volumes
+from manager.volume_rules import records
+from tests.support.fakes.memory_proposer import LoopClock
+from tests.unit.manager.backups.repository import error_of, nodes
+from tests.unit.manager.orchestrator.conftest import full_world
+from tests.unit.manager.volume_operations.disks import disks
+
+__all__ = ["disks", "full_world", "nodes"]
+
+
+def mount(name):
+    """A volume whose name has "cache" needs no backup. A path is a bind mount."""
+    if name.startswith("/"):
+        return Mount(type="bind", source=name, target=name)
+    off = VolumeOptions(labels={"shoal.backup": "off"}) if "cache" in name else None
+    return Mount(source=name, target=f"/{name}", volume_options=off)
+
+
+async def create(disks, name, *volumes, labels=None, **more):
+    """Create a service on n1 that may also run elsewhere."""
+    container = ContainerSpec(image="app:1", args=(name,), mounts=tuple(map(mount, volumes)))
+    labels = {STACK: name.partition("_")[0], **(labels or {})}
+    service = await disks.world.create(
+        name, container_spec=container, labels=labels, constraints=["node.id==n1"], **more
+    )
+    await disks.rest()
+    await disks.update(service, constraints=[])
+    return service
+
+
+async def add_volume(disks, service, name):
+    container = service.spec.task_template.container_spec
+    mounts = (*container.mounts, mount(name))
+    await disks.update(service, task={"container_spec": replace(container, mounts=mounts)})
+
+
+async def back_up(nodes):
+    await nodes.enable(schedule="@yearly")
+    assert await nodes.run() == ""
+
+
+async def recover(nodes, *may_be_empty, stopped=("n1",)):
+    """Return the plan that was carried out, by volume."""
+
+    def recovery():
+        return NodeRecovery(nodes.store, nodes.restores, "n1", may_be_empty=may_be_empty)
+
+    plan = {volume.name: volume for volume in (await recovery().plan()).volumes}
+    if targets := {name: volume.to for name, volume in plan.items() if volume.to}:
+        assert await error_of(await recovery().start(targets, stopped)) == ""
+    await nodes.disks.rest()
+    return plan
+
+
+def why(nodes):
+    found = run_checks(ClusterSnapshot(nodes.store.view(), LoopClock().now()))
+    return "\n".join(f"{one.text} {one.remedy}" for one in found)
+
+
+def stopped(disks):
+    services = disks.world.store.view().find(Service)
+    return {one.spec.name for one in services if not {*disks.where(one)} - {"n1"}}
+
+
+def started_empty(disks):
+    return {text.split()[0] for text in disks.stale}
+
+
+MIXES = {
+    "a cache beside uploads": {"a_web": ("uploads", "cache")},
+    "only a cache": {"a_web": ("cache",)},
+    "a cache that a worker shares": {"a_web": ("uploads", "cache"), "a_worker": ("cache",)},
+    "uploads that a worker shares": {"a_web": ("uploads",), "a_worker": ("uploads", "cache")},
+    "a cache between two backups": {"a_web": ("uploads", "cache"), "a_db": ("data", "cache")},
+    "several stacks": {"a_web": ("uploads", "cache"), "b_db": ("data",), "c_web": ("cache2",)},
+}
+
+
+@pytest.mark.parametrize("mix", MIXES)
+async def test_one_command_brings_all_services_back_and_names_what_is_empty(disks, nodes, mix):
+    for name, volumes in MIXES[mix].items():
+        await create(disks, name, *volumes)
+    await back_up(nodes)
+    nodes.seconds[actions.RESTORE] = 20
+    files = dict(disks.on["n1"])
+    await disks.node("n1", state=NodeState.DOWN)
+    plan = await recover(nodes)
+    caches = {name for name in files if "cache" in name}
+    assert not stopped(disks)
+    assert started_empty(disks) == {name for name in plan if plan[name].is_emptied} == caches
+    assert "node recover" not in why(nodes)
+
+    await disks.node("n1", state=NodeState.READY)
+    assert not stopped(disks)
+    assert disks.on["n1"] == files
+    assert "cache" not in why(nodes)
+
+
+@pytest.mark.parametrize(("source", "name"), [("later", "later"), ("/srv/logs", "a:/srv/logs")])
+async def test_files_without_a_backup_are_given_up_only_by_name(disks, nodes, source, name):
+    web = await create(disks, "a_web", "uploads", "cache")
+    await create(disks, "b_db", "data")
+    await back_up(nodes)
+    await add_volume(disks, web, source)
+    await disks.node("n1", state=NodeState.DOWN)
+    plan = await recover(nodes)
+    assert (stopped(disks), disks.stale) == ({"a_web"}, [])
+    assert [one.name for one in plan.values() if one.is_emptied] == [name]
+
+    [advice] = re.findall(r"without the files of .*?: shoal node recover .*?n1", why(nodes))
+    assert advice.endswith(f"of {name}, cache: shoal node recover --allow-empty {name} n1")
+    await recover(nodes, name)
+    assert not stopped(disks)
+    assert "uploads" not in started_empty(disks)
+
+
+@pytest.mark.parametrize("has_backup", [True, False])
+async def test_a_kept_anonymous_volume_is_data_like_any_other(
+    disks, nodes, monkeypatch, has_backup
+):
+    web = await create(disks, "a_web", "uploads")
+    await back_up(nodes)
+    kept = AnonymousVolume(target="/media", name="a_web-media", slot=1, is_mounted=True)
+    service = nodes.store.view().get(Service, web.id)
+    await disks.world.put(replace(service, anonymous_volumes=(kept,)))
+    monkeypatch.setattr(kept_volumes, "_as_reported", lambda *_: (kept,))  # no node reports here
+    await disks.update(web)
+    if has_backup:
+        assert await nodes.run() == ""
+    await disks.node("n1", state=NodeState.DOWN)
+    plan = await recover(nodes)
+    assert (plan[kept.name].is_emptied, bool(stopped(disks))) == (not has_backup,) * 2
+    await recover(nodes, kept.name)
+    assert not stopped(disks)
+    assert started_empty(disks) == (set() if has_backup else {kept.name})
+
+
+async def test_a_backup_that_is_in_doubt_is_advised_by_its_version(disks, nodes):
+    await create(disks, "a_web", "uploads", "cache")
+    await back_up(nodes)
+    status = nodes.store.view().get(BackupStatus, "uploads")
+    await disks.rest()
+    assert await nodes.run() == ""
+    newest = nodes.store.view().get(BackupStatus, "uploads")
+    await disks.world.put(
+        replace(newest, loss=DataLoss(text="it has shrunk", last_good=status.made_at))
+    )
+    await disks.node("n1", state=NodeState.DOWN)
+    assert "shoal backup restore --to NODE a_web" in (await recover(nodes))["uploads"].obstacle
+    assert "node recover" not in why(nodes)
+    [version] = re.findall(r"backup restore --version (\S+) --to NODE uploads", why(nodes))
+    assert await nodes.restore("uploads", version=version, to="n2") == ""
+    await disks.rest()
+    assert not stopped(disks)
+
+
+async def test_a_service_that_was_left_waiting_starts_when_its_node_returns(disks, nodes):
+    web = await create(disks, "a_web", "uploads", "cache")
+    await back_up(nodes)
+    await add_volume(disks, web, "later")
+    await disks.node("n1", state=NodeState.DOWN)
+    await recover(nodes)
+    await disks.node("n1", state=NodeState.READY)
+    assert (disks.where(web), disks.stale) == (["n1"], [])
+
+
+async def test_a_failed_restore_keeps_the_cache(disks, nodes):
+    web = await create(disks, "a_web", "uploads", "cache")
+    await back_up(nodes)
+    await disks.node("n1", state=NodeState.DOWN)
+    nodes.failures[actions.RESTORE] = "the repository is damaged"
+    with pytest.raises(AssertionError, match="damaged"):
+        await recover(nodes)
+    await disks.node("n1", state=NodeState.READY)
+    assert (disks.where(web), disks.stale) == (["n1"], [])
+
+
+async def test_a_cache_is_not_given_up_beside_a_node_that_may_still_run(disks, nodes):
+    await create(disks, "a_web", "cache")
+    await disks.node("n1", state=NodeState.DOWN)
+    with pytest.raises(Conflict, match="n1 may still run its tasks"):
+        await recover(nodes, stopped=())
+    assert stopped(disks) == {"a_web"}
+
+
+async def test_a_cache_stays_if_its_service_can_run_nowhere_else(disks, nodes):
+    web = await create(disks, "a_web", "cache")
+    await disks.update(web, constraints=["node.id==n1"])
+    await disks.node("n1", state=NodeState.DOWN)
+    assert "no other node may run a_web" in (await recover(nodes))["cache"].obstacle
+    assert "node recover" not in why(nodes)
+
+
+async def test_the_backup_of_an_empty_volume_is_restored(disks, nodes):
+    await create(disks, "a_web", "uploads")
+    nodes.sizes["uploads"] = 0
+    await nodes.enable(schedule="@yearly")
+    assert await nodes.run(empty=("uploads",)) == ""
+    await disks.node("n1", state=NodeState.DOWN)
+    flags = ("--machine-is-off",)
+    again = "shoal backup restore --machine-is-off --to n2 --allow-empty uploads a_web"
+    with pytest.raises(Conflict, match=again):
+        await nodes.restores.prepare(RestoreRequest(name="a_web", to="n2", old_home_flags=flags))
+    assert (await recover(nodes))["uploads"].backup_at
+    assert not stopped(disks)
+
+
+@pytest.mark.parametrize("labels", [{VOLUMES: "per-node"}, {VOLUMES: "anywhere"}])
+async def test_nothing_waits_for_the_files_that_each_node_has(disks, nodes, labels):
+    await create(disks, "a_web", "pages", labels=labels, replicas=2)
+    await create(disks, "a_db", "data")
+    await back_up(nodes)
+    await disks.node("n1", state=NodeState.DOWN)
+    assert [*await recover(nodes)] == ["data"]
+    assert not stopped(disks)
+
+
+async def test_restores_go_where_they_fit_together(disks, nodes):
+    for name in "abc":
+        await create(disks, f"{name}_db", f"{name}_data")
+    nodes.sizes |= {"a_data": 6 * 10**8, "b_data": 1, "c_data": 6 * 10**8}  # a node has 10**9
+    await back_up(nodes)
+    await disks.node("n1", state=NodeState.DOWN)
+    plan = await recover(nodes)
+    assert plan["a_data"].to != plan["c_data"].to
+    assert not stopped(disks)
+
+
+@pytest.mark.parametrize(("seconds", "is_reported"), [(-60, False), (60, True)])
+async def test_only_files_from_after_the_backup_are_newer(disks, nodes, seconds, is_reported):
+    await create(disks, "a_web", "uploads")
+    await back_up(nodes)
+    await disks.node("n1", state=NodeState.DOWN)
+    made_at = (await recover(nodes))["uploads"].backup_at
+    assert "n1 may have newer files" in why(nodes)
+    await disks.node("n1", state=NodeState.READY)
+    record = records.get(nodes.store.view(), "uploads")
+    measured = replace(record.find_copy("n1"), size=5, changed_at=made_at.timestamp() + seconds)
+    await disks.world.put(records.with_copy(record, measured))
+    assert ("volume uploads" in why(nodes)) == is_reported
