@@ -76,7 +76,7 @@ _project_options = combine_options(
     is_flag=True,
     help="If the deployment fails, go back to the last good one. The exit code is still 1.",
 )
-@compose_options.accept_option
+@option_group("Confirmation", compose_options.accept_option)
 @option_group(
     _IMAGES,
     click.option("--rebuild", is_flag=True, help="Build even if no source has changed."),
