@@ -35,7 +35,10 @@ def _socket(scheme: str) -> str:
 
 
 def first_pass_backend(scheme: str) -> str:
-    """Return the section that leads back to the frontend, with the visitor's address."""
+    """Return the section that leads back to the frontend, with the visitor's address.
+
+    It keeps the visitor's version of HTTP, or a task with HTTP/2 would get no :authority.
+    """
     return f"""\
 .if !{_FLUSHES}
 backend gzip-{scheme} from plain
@@ -43,7 +46,9 @@ backend gzip-{scheme} from plain
 {_SETTINGS}
   http-request set-log-level silent
   http-response del-header Content-Encoding if {{ res.hdr(content-encoding) -m str {_MARK} }}
-  server second {_socket(scheme)} send-proxy-v2
+  use-server http2 if {{ fc_http_major 2 }}
+  server http1 {_socket(scheme)} send-proxy-v2
+  server http2 {_socket(scheme)} send-proxy-v2 proto h2 weight 0
 .endif"""
 
 

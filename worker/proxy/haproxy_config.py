@@ -45,6 +45,8 @@ STREAM_NICE = 1  # marks event streams; `show sess` prints a session's priority,
 HEADERS_MAX = 1000
 # A buffer holds 64 KiB of headers, 8 more bytes for each, and the 1,024 bytes of `tune.maxrewrite`.
 BUFFER_BYTES = 74 * 1024
+# An upload by HTTP/2 sends so much in a round trip. With half of it, others wait just as long.
+_UPLOAD_WINDOW_BYTES = 128 << 10
 _FORWARDERS_MAX = 3  # trusted ones in a row, such as a CDN and a load balancer
 _DESCRIPTORS_MAX = 131072
 # A connection takes two descriptors. If all stall with a full buffer, they take half of the memory.
@@ -57,8 +59,9 @@ _MEMORY_PER_SESSION = 1 << 19
 # HAProxy stops reading a connection of HTTP/2 while one of its streams has a full buffer. So:
 # - A connection to a task carries one request at a time. Before 2.8, only `max-reuse` can say that.
 #   The socket refuses that word, but in Debian's 2.6.12 the servers that it adds have the value 0.
-# - The window for uploads keeps its default, because other requests wait behind all of it. From 3.1
-#   on, HAProxy widens it by itself as far as it has buffers.
+# - Before 3.1, other requests wait until the task has read the window of an upload. HAProxy
+#   continues only when a third of the kernel's buffer is free, so that has to be small, too. Later
+#   versions have buffers for all that they let a client send, and need no setting.
 # Without `http-no-delay`, the kernel keeps each piece of a stream for 0.2 s, to fill a packet.
 _FIXED = f"""\
   stats socket {DIRECTORY}/sockets/admin mode 600 level admin
@@ -67,6 +70,10 @@ _FIXED = f"""\
   tune.pattern.cache-size 0
 .if version_atleast(2.8)
   tune.h2.be.max-concurrent-streams 1
+.endif
+.if version_before(3.1)
+  tune.h2.initial-window-size {_UPLOAD_WINDOW_BYTES}
+  tune.sndbuf.server {_UPLOAD_WINDOW_BYTES}
 .endif
   ssl-load-extra-files none
   log stdout format raw local0 notice
