@@ -312,6 +312,11 @@ role-finder: packages setup ## look for ways out of a role, until Ctrl-C: make r
 release-finder: packages setup ## look for wrong verdicts on broken and odd releases: make release-finder SEEDS=200, or SEEDS=500-599 (root)
 	@$(BIN)/python -m tests.support.finders.release_finder $(if $(SEEDS),--seeds $(SEEDS)) $(if $(CASE),--case '$(CASE)') $(ARGS)
 
+.PHONY: route-finder
+route-finder: setup ## compare traffic through routes with direct connections: make route-finder SEEDS=300, or SEEDS=7-7 HAPROXY=3.0
+	@./tests/support/install/haproxy3.sh
+	@$(BIN)/python -m tests.support.finders.route_finder $(if $(SEEDS),--seeds $(SEEDS)) $(if $(HAPROXY),--haproxy '$(HAPROXY)') $(ARGS)
+
 .PHONY: guard-finder
 guard-finder: packages setup ## look for workloads that the guards for memory and disk harm: make guard-finder SEEDS=100, or SEEDS=500-599 (root)
 	@$(BIN)/python -m tests.support.finders.guard_finder $(if $(SEEDS),--seeds $(SEEDS)) $(if $(CASE),--case '$(CASE)') $(ARGS)

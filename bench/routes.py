@@ -1,29 +1,35 @@
 """Measures routes on three lab machines: `python -m bench.routes [PART]...`.
 
 speed    requests a second of a route, compared with the same HAProxy configured by hand; needs wrk
-upload   an upload by HTTP/2 at a round trip of 50 ms, compared with HTTP/1.1; needs curl
+         With --against 0.6.0, compared with a route of that release instead, in turns.
+upload   an upload by HTTP/2 at a round trip of 50 ms, compared with HTTP/1.1, and how long a page
+         waits behind a slow upload on the same connection; needs curl
 updates  lost requests and WebSockets through updates, a renewal and a change of leader
 many     the time until one of 1,000 routes has changed, and the proxy's memory
 idle     the memory that the code for routes costs a node without routes
 """
 
 import argparse
+import asyncio
 import base64
 import contextlib
 import json
 import re
+import ssl
 import statistics
 import subprocess
 import sys
 import time
+from pathlib import Path
 from typing import Any
 
 from bench.delay_relay import DelayRelay
 from common.model.routes import NODE_HAPROXY, PROXY
-from lab import routes
+from lab import release, routes
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.routes import Client, service
+from tests.support.finders.route_finder.wire import Http2Connection
 
 PREFIX = "shoal-bench-routes"
 SYSTEM = [f"{at}:{at}:ro" for at in ("/usr", "/lib", "/lib64")]
@@ -70,7 +76,7 @@ def answers(cluster: Cluster, name: str, *, tls: bool = False) -> None:
         wait_until(lambda c=client: c.get(name, tls=tls).status == 200, name, 120)  # type: ignore[misc]
 
 
-def speed(cluster: Cluster) -> bool:
+def _deploy_for_speed(cluster: Cluster) -> None:
     """Both proxies run in containers on m1 with a host port, and reach one task over an overlay."""
 
     def haproxy(name: str, config: str, **more: Any) -> dict[str, Any]:
@@ -78,7 +84,8 @@ def speed(cluster: Cluster) -> bool:
         path.write_text(config)
         return {
             "image": routes.IMAGE,
-            "entrypoint": ["/usr/sbin/haproxy", "-f", "/haproxy.cfg"],
+            "entrypoint": ["haproxy", "-f", "/haproxy.cfg"],
+            "environment": {"PATH": "/usr/local/sbin:/usr/sbin"},  # as the proxy finds it
             "volumes": [*SYSTEM, f"{path}:/haproxy.cfg:ro"],
             **more,
         }
@@ -89,19 +96,38 @@ def speed(cluster: Cluster) -> bool:
     hand = haproxy("hand", BY_HAND, deploy=here, ports=[port], depends_on=["app"])
     deploy(cluster, "speed", {"app": app, "hand": hand})
     answers(cluster, "speed.test")
-    is_good = True
+
+
+def speed(cluster: Cluster) -> bool:
+    _deploy_for_speed(cluster)
+    return _compare(cluster, (cluster, "speed_hand", 8080), "by hand") >= 0.9
+
+
+def speed_against(cluster: Cluster, version: str, haproxy: Path | None) -> bool:
+    """Compare with a second lab, whose daemon is that of a release."""
+    other = Cluster(f"{PREFIX}-old")
+    other.down()
+    try:
+        _start(other, 1, haproxy, version)
+        for each in (cluster, other):
+            _deploy_for_speed(each)
+        return _compare(cluster, (other, PROXY, 80), f"of {version}") >= 0.97
+    finally:
+        other.down()
+
+
+def _compare(cluster: Cluster, peer: tuple[Cluster, str, int], name: str) -> float:
+    """Measure the route and `peer` in turns. Return the lower of the two median ratios."""
+    medians = []
     for title, more in (("kept", ()), ("new", ("-H", "Connection: close"))):
-        pairs = [
-            (_wrk(cluster, PROXY, 80, *more), _wrk(cluster, "speed_hand", 8080, *more))
-            for _ in range(9)
-        ]
+        pairs = [(_wrk(cluster, PROXY, 80, *more), _wrk(*peer, *more)) for _ in range(9)]
         rates, by_cpu = (sorted(own[n] / other[n] for own, other in pairs) for n in (0, 1))
         print(
-            f"{title} connections: {rates[4]:.2f} of the requests a second by hand (from "
+            f"{title} connections: {rates[4]:.2f} of the requests a second {name} (from "
             f"{rates[0]:.2f} to {rates[-1]:.2f}); {by_cpu[4]:.2f} for each second of CPU time"
         )
-        is_good &= rates[4] >= 0.9
-    return is_good
+        medians.append(rates[4])
+    return min(medians)
 
 
 def _wrk(cluster: Cluster, proxy: str, port: int, *more: str) -> tuple[float, float]:
@@ -145,7 +171,39 @@ def upload(cluster: Cluster) -> bool:
     old = statistics.median(speed_mb_s("1.1") for _ in range(3))
     new = statistics.median(speed_mb_s("2") for _ in range(3))
     print(f"an upload at 50 ms: {new:.1f} MB/s by HTTP/2, and {old:.1f} MB/s by HTTP/1.1")
-    return new >= old / 2
+    waits_s = asyncio.run(_waits_behind_upload(Client(cluster, cluster.machines[0].ip, 443)))
+    print(
+        f"a page beside an upload that is read at 200 kB/s: {statistics.median(waits_s):.2f} "
+        f"s (at most {max(waits_s):.2f} s)"
+    )
+    return new >= 1.5 and statistics.median(waits_s) < 1
+
+
+async def _waits_behind_upload(client: Client) -> list[float]:
+    """Return the seconds that pages take on a connection whose upload has filled all buffers."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.set_alpn_protocols(["h2"])
+    reader, writer = await asyncio.open_connection(
+        sock=client.connect(""), ssl=context, server_hostname="upload.test"
+    )
+    connection = Http2Connection(reader, writer)
+    site = {":scheme": "https", ":authority": "upload.test"}
+    slow = connection.new_stream()
+    slow.send_head(site | {":method": "PUT", ":path": "/slow"})
+    waits_s = []
+    async with asyncio.TaskGroup() as group:
+        helpers = [group.create_task(one) for one in (connection.run(), slow.send(bytes(50 << 20)))]
+        for number in range(9):
+            await asyncio.sleep(1 + number / 10)  # not in step with the task's reading
+            began, page = time.monotonic(), connection.new_stream()
+            page.send_head(site | {":method": "GET", ":path": "/"}, has_body=False)
+            assert (await page.head())[":status"] == "200"
+            waits_s.append(time.monotonic() - began)
+        for helper in helpers:
+            helper.cancel()
+    writer.transport.abort()
+    return waits_s
 
 
 def updates(cluster: Cluster, count: int = 20) -> bool:
@@ -235,20 +293,36 @@ print(tracemalloc.get_traced_memory()[0])
     return size < 1 << 20
 
 
+def _start(cluster: Cluster, count: int, haproxy: Path | None, version: str | None = None) -> None:
+    cluster.prepare(count)
+    for machine in cluster.machines:
+        machine.boot()
+        if haproxy:
+            routes.use_haproxy(machine, haproxy.absolute())
+        if version:
+            machine.start_daemon(code=release.extract(version, cluster.directory / "release"))
+    cluster.up(count)
+    routes.load_image(cluster)
+
+
 def main() -> int:
     parts = {"speed": speed, "upload": upload, "updates": updates, "many": many, "idle": idle}
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("parts", nargs="*", help="default: all")
-    names = parser.parse_args().parts or list(parts)
+    parser.add_argument("--against", choices=release.COMMITS, help="the peer of `speed`")
+    parser.add_argument("--haproxy", type=Path, help="such as .venv/haproxy-3.0/haproxy")
+    args = parser.parse_args()
+    if args.against:
+        parts["speed"] = lambda cluster: speed_against(cluster, args.against, args.haproxy)
+    names = args.parts or list(parts)
     if unknown := set(names) - set(parts):
         parser.error(f"{min(unknown)} is not one of {', '.join(parts)}")
     cluster = Cluster(PREFIX)
     cluster.down()
     try:
-        cluster.up(3)
-        routes.load_image(cluster)
+        _start(cluster, 1 if args.against and names == ["speed"] else 3, args.haproxy)
         results = [parts[name](cluster) for name in names]
         for machine in cluster.machines:
             for line in machine.log.read_text().splitlines():

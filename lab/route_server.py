@@ -2,6 +2,7 @@
 
 It answers with its host name, the variable VERSION, and the request. After the handshake of a
 WebSocket, it sends back every byte. SIGTERM ends it at once, so only Shoal can save its requests.
+It reads the body of PUT /slow at 200 kB/s.
 """
 
 import base64
@@ -12,6 +13,7 @@ import signal
 import socket
 import socketserver
 import sys
+import time
 
 _KEY = re.compile(rb"(?i)sec-websocket-key: *(\S+)")
 _LENGTH = re.compile(rb"(?i)content-length: *(\d+)")
@@ -24,6 +26,8 @@ class Handler(socketserver.StreamRequestHandler):
             if key := _KEY.search(head):
                 self._echo(key[1])
                 return
+            while head.startswith(b"PUT /slow ") and self.rfile.read(10_000):
+                time.sleep(0.05)
             if length := _LENGTH.search(head):
                 self.rfile.read(int(length[1]))
             body = f"{socket.gethostname()} {os.environ.get('VERSION')}\n".encode() + head

@@ -23,6 +23,7 @@ from pyroute2 import netns
 from lab import images
 from lab.api import patience
 from lab.cluster import Cluster
+from lab.machine import Machine
 from lab.namespaces import LabError
 
 IMAGE = "route-server:1"
@@ -34,6 +35,11 @@ def load_image(cluster: Cluster) -> None:
     layers = [images.base_layer(), images.layer({"server.py": images.File(source)})]
     config = {"Entrypoint": [os.path.realpath(sys.executable), "-I", "-S", "/server.py"]}
     cluster.load(images.archive(cluster.directory / "route-server.tar", IMAGE, layers, config))
+
+
+def use_haproxy(machine: Machine, program: Path) -> None:
+    """Give a running machine another HAProxy, until it reboots. Its directory has all it needs."""
+    machine.exec("mount", "--bind", str(program.parent), "/usr/local/sbin")
 
 
 def service(

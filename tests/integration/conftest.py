@@ -18,6 +18,7 @@ from lab import leaks
 from lab.cluster import Cluster
 from lab.machine import Machine
 from tests.support.fakes.fake_node import RUNTIME
+from tests.support.lab.haproxy_versions import install_on_machines
 from tests.support.lab.hidden_files import hide_from_machines
 
 _LOOP_CTL_ADD = 0x4C80  # from the kernel's header linux/loop.h
@@ -44,6 +45,9 @@ LONG = (
     "cluster/test_changing_machines.py",
     "monitoring/test_console.py",
     "routes/test_cdn.py",
+    "routes/test_routes.py",
+    "routes/test_route_updates.py",
+    "routes/test_without_leader.py",
     "cluster/test_node_add.py",
     "integration/test_first_day.py",
     "integration/test_guides.py",
@@ -176,6 +180,8 @@ def cluster(
     if not is_listed(request.path, SHARE_TMP_PATH):
         examples = request.config.rootpath / "examples"
         hide_from_machines(cluster, tmp_path_factory.getbasetemp(), examples)
+    if hasattr(request, "param"):  # from `BOTH_VERSIONS`
+        install_on_machines(cluster, request.param)
     try:
         yield cluster
     finally:

@@ -59,9 +59,9 @@ _MEMORY_PER_SESSION = 1 << 19
 # HAProxy stops reading a connection of HTTP/2 while one of its streams has a full buffer. So:
 # - A connection to a task carries one request at a time. Before 2.8, only `max-reuse` can say that.
 #   The socket refuses that word, but in Debian's 2.6.12 the servers that it adds have the value 0.
-# - Before 3.1, other requests wait until the task has read the window of an upload. HAProxy
-#   continues only when a third of the kernel's buffer is free, so that has to be small, too. Later
-#   versions have buffers for all that they let a client send, and need no setting.
+# - Other requests wait until the task has read the window of an upload. HAProxy continues only when
+#   a third of the kernel's buffer is free, so that has to be small, too. From 3.1 on, the window
+#   has about 90 buffers, and no setting makes it smaller: `rxbuf` only adds to them.
 # Without `http-no-delay`, the kernel keeps each piece of a stream for 0.2 s, to fill a packet.
 _FIXED = f"""\
   stats socket {DIRECTORY}/sockets/admin mode 600 level admin

@@ -17,8 +17,9 @@ from lab.api import UnixConnection, patience, wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
 from lab.routes import Client, service
+from tests.support.lab.haproxy_versions import BOTH_VERSIONS
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(300), BOTH_VERSIONS]
 
 FIRST, SECOND = (routes.certificate("*.safe.test") for _ in range(2))
 

@@ -1,0 +1,37 @@
+"""Runs the tests of routes with the HAProxy of this computer, and with that of new machines."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from lab import routes
+from lab.cluster import Cluster
+from tests.support.local_proxy import PROGRAMS
+
+# For `pytestmark`: the module runs on two labs, one after the other.
+BOTH_VERSIONS = pytest.mark.parametrize("cluster", PROGRAMS, indirect=True, scope="module")
+
+
+def require_program(name: str) -> Path:
+    """Return the program for a key of `PROGRAMS`. If it is missing, skip the test; in CI, fail."""
+    program = PROGRAMS[name]
+    if not program.exists():
+        give_up = pytest.fail if os.environ.get("CI") else pytest.skip
+        give_up(f"{program} is missing: make test-programs")
+    return program
+
+
+def install_on_machines(cluster: Cluster, name: str) -> None:
+    """Let each machine of `cluster` have this HAProxy whenever it boots."""
+    program = require_program(name)
+
+    class MachineWithProgram(cluster.machine_type):
+        def boot(self) -> None:
+            was_up = self.init is not None
+            super().boot()
+            if not was_up:
+                routes.use_haproxy(self, program)
+
+    if name != "system":
+        cluster.machine_type = MachineWithProgram
