@@ -321,6 +321,10 @@ route-finder: setup ## compare traffic through routes with direct connections: m
 guard-finder: packages setup ## look for workloads that the guards for memory and disk harm: make guard-finder SEEDS=100, or SEEDS=500-599 (root)
 	@$(BIN)/python -m tests.support.finders.guard_finder $(if $(SEEDS),--seeds $(SEEDS)) $(if $(CASE),--case '$(CASE)') $(ARGS)
 
+.PHONY: advice-finder
+advice-finder: packages setup ## look for advice that fails, or does not end the trouble: make advice-finder SEEDS=200, or SEEDS=500-599 (root)
+	@$(BIN)/python -m tests.support.finders.advice_finder $(if $(SEEDS),--seeds $(SEEDS)) $(if $(CASE),--case '$(CASE)') $(ARGS)
+
 .PHONY: chaos
 chaos: packages setup ## cause random faults on real daemons while users work: make chaos SEED=7 ARGS='--steps 40' (root)
 	@./tests/support/install/newest_docker.sh

@@ -4,15 +4,14 @@
 
 import argparse
 import collections
-import compileall
 import sys
 import tempfile
 import time
 from concurrent.futures import as_completed
 from pathlib import Path
 
-from lab import release
 from lab.namespaces import LabError
+from tests.support.finders.arguments import parse_seeds, release_code
 from tests.support.finders.guard_finder.case import Case, parse
 from tests.support.finders.guard_finder.draw import draw
 from tests.support.finders.guard_finder.runs import AGREES, DISAGREES, INCONCLUSIVE, running
@@ -22,22 +21,7 @@ def _cases(seeds: str, texts: str | None) -> dict[str, Case]:
     """Return the cases by their titles. Raises ValueError."""
     if texts:
         return {f"case {number}": parse(text) for number, text in enumerate(texts.split(";"), 1)}
-    numbers: list[int] = []
-    for part in seeds.split(","):
-        first, _, last = part.rpartition("-")
-        if first or "," in seeds:
-            numbers += range(int(first or last), int(last) + 1)
-        else:
-            numbers += range(int(last))
-    return {f"seed {seed}": draw(seed) for seed in numbers}
-
-
-def _code(version: str, directory: Path) -> Path:
-    """Return the daemon's code of a release or a commit. Raises LabError."""
-    release.COMMITS.setdefault(version, version)
-    code = release.extract(version, directory / "code")
-    compileall.compile_dir(code, quiet=2)  # or each daemon might do it again
-    return code
+    return {f"seed {seed}": draw(seed) for seed in parse_seeds(seeds)}
 
 
 def _count_verdicts(
@@ -72,7 +56,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as directory:
         try:
             cases = _cases(args.seeds, args.case)
-            code = _code(args.release, Path(directory)) if args.release else None
+            code = release_code(args.release, Path(directory)) if args.release else None
         except (ValueError, LabError) as error:
             parser.error(str(error))
         verdicts = _count_verdicts(cases, code, args)

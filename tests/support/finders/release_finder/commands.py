@@ -9,6 +9,8 @@ import importlib
 import json
 import os
 import pkgutil
+import re
+import select
 import socket
 import socketserver
 import subprocess
@@ -16,41 +18,83 @@ import sys
 import tempfile
 import time
 import traceback
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 import cli
 import cli.main
 from tests.support.finders.release_finder.facts import Command
+from tests.support.paths import ROOT
 
 _CRASHED = 70  # Python would exit with 1, which looks like a verdict
+_ESCAPES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|\r(?=\n)")
 
 
 class Shoal:
     """The command line."""
 
-    def __init__(self, address: Path, limit_s: float) -> None:
+    def __init__(self, address: Path, limit_s: float, shell: tuple[object, ...] = ()) -> None:
         self._address = address
         self._limit_s = limit_s
+        self._shell = shell or (".", {})
+
+    def within(self, directory: Path, variables: Mapping[str, str]) -> "Shoal":
+        """Return the command line of a shell in `directory`, which also has `variables`."""
+        return Shoal(self._address, self._limit_s, (str(directory), dict(variables)))
 
     def run(self, *words: str, given: str = "") -> Command:
         """Run a command whose standard input has `given`. Raises TimeoutError."""
+        with self._start(words, given, "") as connection, connection.makefile() as answer:
+            exit_code, output = json.load(answer)
+        return Command(exit_code, output, time.monotonic())
+
+    def run_at_terminal(self, *words: str, reply: Callable[[str], str]) -> Command:
+        """Run a command, and type what `reply` returns for its unfinished last line.
+
+        Raises TimeoutError.
+        """
+        screen, terminal = os.openpty()
+        shown = ""
+        with contextlib.ExitStack() as cleanup:
+            cleanup.callback(os.close, screen)
+            cleanup.callback(os.close, terminal)
+            connection = cleanup.enter_context(self._start(words, "", os.ttyname(terminal)))
+            deadline_s = time.monotonic() + self._limit_s
+            while True:
+                left_s = deadline_s - time.monotonic()
+                ready, _, _ = select.select([screen, connection], [], [], max(left_s, 0))
+                if not ready or left_s < 0:
+                    raise TimeoutError(f"`shoal {' '.join(words)}` does not end:\n{shown}")
+                if screen not in ready:
+                    break
+                shown += _ESCAPES.sub("", os.read(screen, 1 << 16).decode(errors="replace"))
+                os.write(screen, reply(shown.rpartition("\n")[2]).encode())
+            exit_code, _ = json.load(cleanup.enter_context(connection.makefile()))
+        return Command(exit_code, shown, time.monotonic())
+
+    @contextlib.contextmanager
+    def _start(self, words: tuple[str, ...], given: str, terminal: str) -> Iterator[socket.socket]:
         with socket.socket(socket.AF_UNIX) as connection:
             connection.connect(str(self._address))
             connection.settimeout(self._limit_s)
-            connection.sendall(json.dumps([words, given]).encode() + b"\n")
-            with connection.makefile() as answer:
-                exit_code, output = json.load(answer)
-        return Command(exit_code, output, time.monotonic())
+            connection.sendall(json.dumps([words, given, terminal, *self._shell]).encode() + b"\n")
+            yield connection
 
 
 @contextlib.contextmanager
-def command_line(environment: Mapping[str, str], limit_s: float) -> Iterator[Shoal]:
-    """Yield the command line of a shell with `environment`, in an empty directory."""
+def command_line(
+    environment: Mapping[str, str], limit_s: float, code: Path | None = None
+) -> Iterator[Shoal]:
+    """Yield the command line of a shell with `environment`, in an empty directory.
+
+    `code` has the command of another release.
+    """
+    if code is not None:
+        environment = {**environment, "PYTHONPATH": str(ROOT)}  # it comes after the directory
     with tempfile.TemporaryDirectory() as directory:
         address = Path(directory, "socket")
-        arguments = [sys.executable, "-m", __name__, directory]
-        with subprocess.Popen(arguments, env=environment, stdout=subprocess.PIPE) as server:
+        command = [sys.executable, "-m", __name__, directory]
+        with subprocess.Popen(command, env=environment, cwd=code, stdout=subprocess.PIPE) as server:
             try:
                 assert server.stdout is not None
                 server.stdout.readline()  # it listens
@@ -66,13 +110,17 @@ class _Server(socketserver.ForkingMixIn, socketserver.UnixStreamServer):
 
 class _Fork(socketserver.StreamRequestHandler):
     def handle(self) -> None:
-        words, given = json.loads(self.rfile.readline())
+        words, given, terminal, directory, variables = json.loads(self.rfile.readline())
+        os.chdir(directory)
+        os.environ.update(variables)
         with tempfile.TemporaryFile("w+") as source, tempfile.TemporaryFile("w+") as output:
             source.write(given)
             source.seek(0)
             os.dup2(source.fileno(), 0)
             os.dup2(output.fileno(), 1)
             os.dup2(output.fileno(), 2)
+            for number in (0, 1, 2) if terminal else ():
+                os.dup2(os.open(terminal, os.O_RDWR | os.O_NOCTTY), number)
             exit_code = _exit_code_of(words)
             sys.stdout.flush()
             sys.stderr.flush()

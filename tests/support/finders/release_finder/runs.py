@@ -159,7 +159,7 @@ class Run:
         )
 
 
-def _enter_switch(cluster: Cluster) -> None:
+def enter_switch(cluster: Cluster) -> None:
     """Move this thread, and those that it starts, into the network of the lab's switch."""
     assert cluster.switch.init is not None
     with open(f"/proc/{cluster.switch.init.pid}/ns/net", "rb") as namespace:
@@ -181,7 +181,7 @@ def running(
     prepare_lab(cluster)
     address = str(cluster.switch.address.ip)
     environment = cluster.machines[0].shell_environment() | {"LOGIN": LOGIN}
-    threads = ThreadPoolExecutor(at_a_time, initializer=_enter_switch, initargs=(cluster,))
+    threads = ThreadPoolExecutor(at_a_time, initializer=enter_switch, initargs=(cluster,))
     with contextlib.ExitStack() as cleanup:
         shoal = cleanup.enter_context(command_line(environment, _COMMAND_LIMIT_S * patience()))
         queues = threads.submit(lambda: cleanup.enter_context(job_queue.serving(address))).result()

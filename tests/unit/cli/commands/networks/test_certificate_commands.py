@@ -65,6 +65,14 @@ def test_enable_keeps_the_authority_unless_another_is_named(monkeypatch, words, 
     assert [(body["Directory"], body["AcceptTerms"]) for body in daemon.sent] == sent
 
 
+def test_enable_switches_the_probe_off(monkeypatch):
+    daemon = Daemon("on", "https://own.test/")
+    monkeypatch.setattr(Client, "get", daemon.get)
+    monkeypatch.setattr(Client, "post", daemon.post)
+    CliRunner().invoke(shoal, ["-H", "unix:///none", "certificate", "enable", "--no-probe"])
+    assert [body["Probes"] for body in daemon.sent] == [False]
+
+
 def test_valid_certificates_cost_one_request():
     valid = {"Host": "a.test", "Services": ["web"], "State": "valid"}
     answers = [[valid | {"NotAfter": "2999-01-01T00:00:00Z"}]]
