@@ -71,8 +71,8 @@ def test_an_image_can_be_built_again(shell):
 
 
 def test_a_health_check_takes_the_place_of_awaited_ports(shell):
-    row = wait_until(lambda: decisions(shell, "web").get("awaited ports"), "it is known", 45)
-    assert row["Override"] == "healthcheck.test: COMMAND"
+    wait_until(lambda: "awaited ports" in decisions(shell, "web"), "its port is known", 45)
+    assert decisions(shell, "web")["awaited ports"]["Override"] == "healthcheck.test: COMMAND"
     check = f"    healthcheck: {{test: {images.HEALTH_COMMAND}, interval: 1s}}\n"
     (shell.home / "compose.yaml").write_text(COMPOSE.replace("  worker:\n", f"{check}  worker:\n"))
     shell.run(f"{DEPLOY} shop")
