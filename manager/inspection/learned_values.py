@@ -98,8 +98,9 @@ def _kept_files(service: Service) -> Iterator[Decision]:
 
 def _awaited_ports(view: View, tasks: Sequence[Task]) -> tuple[int, ...]:
     """Ask the scheduler's rule about a task of the next release."""
-    if not tasks:
+    # Nodes neither watch nor await the ports of a task with a health check.
+    task = next((task for task in reversed(tasks) if task.status.listening_ports), None)
+    if task is None:
         return ()
-    task = tasks[-1]
     changed = replace(task.spec, force_update=task.spec.force_update + 1)
     return choose_awaited_ports(view, replace(task, id="", spec=changed, spec_version=None))
