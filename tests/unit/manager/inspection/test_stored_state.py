@@ -114,7 +114,7 @@ LEFT_OUT = {
     "only earlier releases write it": "VolumeHome ServiceSize",
     "it is on a helper job or a container": "shoal.backup.of shoal.run.of shoal.health.late",
     "users set it on a cluster volume": "shoal.volume_id",
-    "it is no label": "shoal.invalid shoal.sock",
+    "it is no label": "shoal.invalid shoal.sock shoal.yes",
 }
 
 
