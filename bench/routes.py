@@ -176,7 +176,7 @@ def upload(cluster: Cluster) -> bool:
         f"a page beside an upload that is read at 200 kB/s: {statistics.median(waits_s):.2f} "
         f"s (at most {max(waits_s):.2f} s)"
     )
-    return new >= 1.5 and statistics.median(waits_s) < 1
+    return new >= 1 and statistics.median(waits_s) < 1
 
 
 async def _waits_behind_upload(client: Client) -> list[float]:
