@@ -94,8 +94,8 @@ def _listens(path: Path) -> bool:
 class LocalProxy:
     """Each service has one task, at 127.0.0.1, unless `serving` has others for its id."""
 
-    def __init__(self, directory: Path, program: Path) -> None:
-        self._program = program
+    def __init__(self, directory: Path, program: Path, *, logs_stderr: bool = False) -> None:
+        self._program, self._logs_stderr = program, logs_stderr
         self.ports = free_port(), free_port()
         self.log = directory / "log"
         self.loads = 0  # how often HAProxy has read its files
@@ -161,7 +161,8 @@ class LocalProxy:
         config = self._control.directory / "files" / haproxy_config.CONFIG
         command = [str(self._program), "-db", "-n", "100", "-f", str(config)]
         with self.log.open("ab") as log:
-            self._process = process = subprocess.Popen(command, stdout=log)
+            errors = log if self._logs_stderr else None
+            self._process = process = subprocess.Popen(command, stdout=log, stderr=errors)
         wait_until(lambda: _listens(admin) or process.poll() is not None, "HAProxy starts", 30)
         assert asyncio.run(self._control.info())["description"] == "token"
         self._control.write_files({})

@@ -67,5 +67,12 @@ def frontend_rules(scheme: str) -> str:
   acl unmarked res.hdr(content-encoding) -m found
   http-request allow if routed compresses decodes !second !duplex marks
   http-response set-header Content-Encoding {_MARK} if second !unmarked
+.endif"""
+
+
+def choose_backend(scheme: str) -> str:
+    """Return the rule that ends the first pass. It precedes the others that choose a backend."""
+    return f"""\
+.if !{_FLUSHES}
   use_backend gzip-{scheme} if {{ var(txn.first_pass) -m found }}
 .endif"""

@@ -272,6 +272,8 @@ def _frontend(scheme: str, *, trusts: bool, logs: bool, compresses: bool) -> Ite
     yield "  acl has_id req.fhdr(x-request-id),set-var(txn.id) -m found"
     yield "  http-request add-header X-Request-Id %[uuid,set-var(txn.id)] unless has_id"
     yield "  http-request add-header X-Forwarded-For %[var(sess.client)]"
+    if compresses:
+        yield compression.choose_backend(scheme)
     yield f"  use_backend current-{scheme} if {{ stopping }} !{{ var(txn.host) -m found }}"
     yield file_requests.CHOOSE_BACKEND
 
@@ -325,7 +327,7 @@ def render_files(
 def config_template_digest() -> str:
     """Return a value that differs between releases that write different configurations."""
     digest = hashlib.sha256((SERVER_OPTIONS + option_rules.LOG_RULES).encode())
-    digest.update((compression.first_pass_backend("") + compression.frontend_rules("")).encode())
+    digest.update("".join(_frontend("http", trusts=False, logs=False, compresses=True)).encode())
     for wanted in (DesiredRoutes(), DesiredRoutes(trusted=("::1",))):
         digest.update(render_files(initial_state(wanted), wanted, "", ipv6=True)[CONFIG])
     return digest.hexdigest()

@@ -104,10 +104,18 @@ def _compare(direct: Play, through: Play, program: Path) -> None:
             raise Finding(f"{what} is {'' if is_compressed else 'not '}compressed")
 
 
+def _require_valid_config(log: Path) -> None:
+    text = log.read_text() if log.exists() else ""
+    if found := re.search(r".*config : parsing .*", text):
+        raise Finding(f"HAProxy complains: {found[0]}")
+
+
 async def _run(case: Case, program: Path, directory: Path, stall_s: float) -> None:
-    port, pem, proxy = free_port(), directory / "pem", LocalProxy(directory, program)
+    port, pem = free_port(), directory / "pem"
+    proxy = LocalProxy(directory, program, logs_stderr=True)
     pem.write_bytes(_TLS.spec.data)
     with contextlib.ExitStack() as processes, Scope() as scope:
+        processes.callback(_require_valid_config, proxy.log)
         processes.callback(proxy.stop)
         await run_in_thread_shielded(_configure, proxy, case, port)
         task = Task(scope, case)
