@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping
 from typing import Any
-from urllib.parse import quote
 
 import click
 
@@ -131,7 +130,7 @@ def _maintenance_path(host: str) -> str:
         raise click.BadParameter(
             f"{host[:260]!r} is not a host; write one such as app.example.com", param_hint="HOST"
         )
-    return f"/shoal/routes/{quote(host, safe='')}/maintenance"
+    return f"/shoal/routes/{host}/maintenance"
 
 
 def _check_confirmed(answer: Mapping[str, Any], change: str) -> None:

@@ -348,3 +348,24 @@ def test_options_come_and_go_without_new_tasks(lab: Cluster) -> None:
     wait_until(lambda: line in shoal(lab, "service", "logs", PROXY).stdout, "the log", 30)
     assert shoal(lab, "stack", "rm", "options").returncode == 0
     assert [remark for remark in remarks() - earlier if "Reloading" not in remark] == []
+
+
+def test_commands_take_named_routes_wildcards_and_international_names(lab: Cluster) -> None:
+    def statuses(path: str) -> set[int]:
+        return {client.get(f"xn--bcher-kva.test{path}").status for client in clients(lab)}
+
+    assert shoal(lab, "secret", "create", "admins", "-", given="a:b").returncode == 0
+    web = service("bücher.test:8000, admin=bücher.test/admin:8000, *.books.test:8000")
+    web["deploy"]["labels"]["shoal.route.admin.password"] = "admins"
+    done = deploy(lab, "books", web=web)
+    assert done.returncode == 0, done.stderr
+    assert "xn--bcher-kva.test/admin answers with its password" in done.stdout
+    wait_until(lambda: statuses("/") == {200}, "all proxies have the routes", 90)
+    assert (statuses("/admin"), statuses("/ADMIN")) == ({401}, {400})
+    assert shoal(lab, "route", "ls").stdout.count("password in admins") == 1
+    for host, asked in (("bücher.test", "xn--bcher-kva.test"), ("*.books.test", "x.books.test")):
+        for switch, status in (("on", 503), ("off", 200)):
+            done = shoal(lab, "route", "maintenance", switch, host)
+            assert done.returncode == 0, done.stderr
+            assert {client.get(asked).status for client in clients(lab)} == {status}
+    assert shoal(lab, "stack", "rm", "books").returncode == 0

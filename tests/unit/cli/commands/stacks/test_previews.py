@@ -75,6 +75,17 @@ def test_a_preview_gets_the_variables_once_and_its_own_win(team):
     assert stored_expiry(team.store.view(), "pr-1") is None
 
 
+def test_a_preview_keeps_the_options_of_a_named_route(team):
+    labels = 'shoal.route: "${HOST_NAME}:80,admin=${HOST_NAME}/admin:80", shoal.route.admin.allow: '
+    compose = COMPOSE.replace('shoal.route: "${HOST_NAME}:80"', labels + "ADDRESS")
+    team.enter("ci", {"compose.yaml": compose})
+    assert "admin.allow = 'ADDRESS'" in team.run(PREVIEW, env=SHELL, fails=True)
+    team.enter("ci", {"compose.yaml": compose.replace("ADDRESS", "192.0.2.1")})
+    team.run(PREVIEW, env=SHELL)
+    listed = {one["Name"]: one.get("Options") for one in team.call("GET", "/shoal/routes")}
+    assert listed == {"pr-1.test": None, "pr-1.test/admin": {"allow": "192.0.2.1"}}
+
+
 def test_refusals(team):
     team.stacks = ["staging", "pr-*"]
     team.env_from = []
