@@ -237,7 +237,7 @@ def _stored_names(
     kind = parameter.removesuffix("_rm")
     if kind == "network":
         return (_network_id(client, value),)
-    if kind not in ("secret", "config"):
+    if kind not in ("secret", "config") or not all(value.split("/")):  # as from an unset variable
         return ()
     try:
         meant = client.get(f"/{kind}s/{value}")

@@ -128,3 +128,11 @@ async def test_a_failed_task_stays_in_the_total_of_its_job(cluster, mode, restar
     await cluster.run(f"service create --name shop_job {stack} --mode {mode} {restarts} job:1")
     for line in ("service ls", "stack services shop"):
         assert "(2/3 completed)" in (await cluster.run(line)).stdout
+
+
+@pytest.mark.parametrize("value", ["''", ".", "a/b", "'a b?'"])
+async def test_the_removal_of_an_odd_name_does_not_stop_the_update(cluster, value):
+    """A script that rotates secrets has an empty name in its first run."""
+    done = await cluster.run(f"service update --secret-rm {value} --secret-add front web")
+    assert "removes nothing" in done.stderr
+    assert cluster.ids["secret"] in str(await spec(cluster))
