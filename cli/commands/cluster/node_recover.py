@@ -68,8 +68,9 @@ def recover(
     Lists the volumes for which services wait, with the age of their backups, and asks once. What
     was written after these backups is missing afterwards; it stays on the disk of NODE.
 
-    A volume with the label shoal.backup=off starts empty. Any other one without a backup keeps its
-    services and their volumes waiting for NODE, unless you name it with --allow-empty.
+    A volume with the label shoal.backup=off starts empty, except that of a database other than
+    Redis. Any other one without a backup keeps its services and their volumes waiting for NODE,
+    unless you name it with --allow-empty.
 
     A member of a group (shoal.replicated) that has a majority is not restored: a new member starts
     with an empty volume, and copies from the others.

@@ -134,7 +134,7 @@ class NodeRecovery:
         blockers = group.blockers(self._may_be_empty)
         beside = f"its services also need {', '.join(blockers)}"
         return [
-            replace(self._stays(name, _lack(name)), is_emptied=True)
+            replace(self._stays(name, _lack(self._view, name)), is_emptied=True)
             if name in blockers
             else self._stays(name, beside)
             for name in group.volumes
@@ -160,7 +160,7 @@ class NodeRecovery:
     def _emptied(self, group: RecoveryGroup, to: str) -> list[WaitingVolume]:
         stay = f"It starts empty, and its files stay on {nodes.hostname_or_id(self._node)}"
         reasons = dict.fromkeys(group.disposable, "it has the label shoal.backup=off")
-        reasons |= {name: _lack(name) for name in group.unsaved}
+        reasons |= {name: _lack(self._view, name) for name in group.unsaved}
         return [
             replace(self._stays(name, f"{reason}. {stay}"), to=to, is_emptied=True)
             for name, reason in reasons.items()
@@ -216,9 +216,11 @@ async def _done() -> AsyncGenerator[Progress, None]:
     yield Progress(is_done=True)
 
 
-def _lack(volume: str) -> str:
+def _lack(view: View, volume: str) -> str:
     if is_bind_record_name(volume):
         return "it is a bind mount, which no backup covers"
+    if recovery_groups.has_backups_off(view, volume):
+        return "it has the label shoal.backup=off, but also the data of a database"
     return "it has no backup that can be restored"
 
 

@@ -9,6 +9,8 @@ from typing import NamedTuple
 from common.model.remedy import Remedy
 from common.model.service import Service
 from common.model.volume import CopyState, VolumeRecord, is_bind_record_name
+from common.volumes import service_kind
+from common.volumes.database_table import REDIS
 from manager.backups import coverage
 from manager.queries.backup_job_template import find_backup_template
 from manager.specs import local_volumes
@@ -50,11 +52,28 @@ class RecoveryGroup(NamedTuple):
 
 
 def is_disposable(view: View, volume: str) -> bool:
+    """Whether `volume` may start empty, although the user has not named it."""
+    return has_backups_off(view, volume) and not _has_database(view, volume)
+
+
+def has_backups_off(view: View, volume: str) -> bool:
     """Whether the user has said that `volume` needs no backup, and no job makes one anyway."""
     if is_bind_record_name(volume) or not coverage.is_excluded(view, volume):
         return False
     users = consumers.services_mounting(view, volume)
     return not any(find_backup_template(view, service) for service in users)
+
+
+def _has_database(view: View, volume: str) -> bool:
+    """Its backups may be off because of dumps elsewhere, which an empty one could even replace.
+
+    Redis without backups is taken for a cache.
+    """
+    return any(
+        consumers.is_server_on_volume(service, volume)
+        for service in consumers.services_mounting(view, volume)
+        if service_kind.classify_service(service).database is not REDIS
+    )
 
 
 def waiting_services(view: View, node_id: str) -> dict[str, list[Service]]:
@@ -80,7 +99,8 @@ def find_group(view: View, node_id: str, volume: str) -> RecoveryGroup | None:
     names, services = [volume], dict[str, Service]()
     for name in names:
         for service in _waiting_users(view, node_id, name):
-            if service.spec.name not in services:
+            # What a job links depends on the volume by which it is reached.
+            if service.spec.name not in services or service.spec.mode.is_job:
                 services[service.spec.name] = service
                 linked = _linked_volumes(view, node_id, service, name)
                 names += (other for other in linked if other not in names)
@@ -161,7 +181,7 @@ def _waits(view: View, service: Service, record: VolumeRecord, node_id: str) -> 
 
 def _is_saved(view: View, node_id: str, volume: str) -> bool:
     record = records.get(view, volume)
-    if record.is_bind_mount or record.home != node_id or is_disposable(view, volume):
+    if record.is_bind_mount or record.home != node_id or has_backups_off(view, volume):
         return False
     users = consumers.services_mounting(view, volume)
     return any(remedies.can_restore(view, service, volume) for service in users)

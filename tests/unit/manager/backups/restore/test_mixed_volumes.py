@@ -6,19 +6,26 @@ import pytest
 from msgspec.structs import replace
 
 from common.errors import Conflict
+from common.model import project_mounts
 from common.model.backups import BackupStatus, DataLoss
+from common.model.base import Annotations
 from common.model.extension_labels import STACK, VOLUMES
 from common.model.mounts import Mount, VolumeOptions
 from common.model.node import NodeState
-from common.model.service import AnonymousVolume, Service
+from common.model.service import AnonymousVolume, ReplicatedJob, Service, ServiceMode
+from common.model.stack import Stack, StackExpiry
 from common.model.task import ContainerSpec
 from common.protocol import backups as actions
+from common.waiting import at_most
+from manager.backups.restore import recovery_groups
 from manager.backups.restore.node_recovery import NodeRecovery
 from manager.backups.restore.request import RestoreRequest
 from manager.diagnosis.checks import run_checks
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.orchestrator import kept_volumes
+from manager.volume_operations import expired_volumes
 from manager.volume_rules import records
+from tests.support import build
 from tests.support.fakes.memory_proposer import LoopClock
 from tests.unit.manager.backups.repository import error_of, nodes
 from tests.unit.manager.orchestrator.conftest import full_world
@@ -257,3 +264,140 @@ async def test_only_files_from_after_the_backup_are_newer(disks, nodes, seconds,
     measured = replace(record.find_copy("n1"), size=5, changed_at=made_at.timestamp() + seconds)
     await disks.world.put(records.with_copy(record, measured))
     assert ("volume uploads" in why(nodes)) == is_reported
+
+
+async def create_database(disks, image, *mounts):
+    container = ContainerSpec(image=image, mounts=mounts)
+    service = await disks.world.create(
+        "a_db", container_spec=container, labels={STACK: "a"}, constraints=["node.id==n1"]
+    )
+    await disks.rest()
+    await disks.update(service, constraints=[])
+    return service
+
+
+def without_backups(name, target):
+    return replace(mount("cache"), source=name, target=target)
+
+
+@pytest.mark.parametrize("had_backups", [False, True])
+async def test_a_database_without_backups_starts_empty_only_by_name(disks, nodes, had_backups):
+    """Its owner may have turned them off because of dumps that Shoal does not know."""
+    data = without_backups("data", "/var/lib/postgresql/data")
+    first = replace(data, volume_options=None) if had_backups else data
+    db = await create_database(disks, "postgres:17", first)
+    await back_up(nodes)
+    container = ContainerSpec(image="postgres:17", mounts=(data,))
+    await disks.update(db, task={"container_spec": container})
+    await disks.node("n1", state=NodeState.DOWN)
+    assert "database" in (await recover(nodes))["data"].obstacle
+    assert (stopped(disks), disks.stale) == ({"a_db"}, [])
+
+    await recover(nodes, "data")
+    assert not stopped(disks)
+    await disks.node("n1", state=NodeState.READY)
+    assert disks.marks["n1"]["data"].is_kept  # so `volume prune` leaves it
+    assert "volume data" in why(nodes)
+
+
+async def test_the_restore_of_another_volume_does_not_empty_a_database(disks, nodes):
+    data = without_backups("data", "/var/lib/postgresql/data")
+    await create_database(disks, "postgres:17", data, mount("dumps"))
+    await back_up(nodes)
+    await disks.node("n1", state=NodeState.DOWN)
+    assert "data is on n1, dumps is on n2" in await nodes.restore("dumps", to="n2")
+    await disks.rest()
+    assert "data" not in started_empty(disks)
+
+
+async def test_redis_without_backups_is_a_cache(disks, nodes):
+    await create_database(disks, "redis:7", without_backups("data", "/data"))
+    await disks.node("n1", state=NodeState.DOWN)
+    await recover(nodes)
+    assert not stopped(disks)
+
+
+async def test_a_volume_is_restored_if_one_of_its_writers_wants_backups(disks, nodes):
+    await create(disks, "a_web", "files")
+    await create_database(disks, "worker:1", without_backups("files", "/files"))
+    await back_up(nodes)
+    await disks.node("n1", state=NodeState.DOWN)
+    assert (await recover(nodes))["files"].backup_at
+    assert (stopped(disks), disks.stale) == (set(), [])
+
+
+async def test_a_job_that_mounts_all_volumes_puts_them_into_one_group(disks, nodes):
+    await create(disks, "a_web", "cache", "files")
+    await create(disks, "a_db", "rows")
+    job = ServiceMode(replicated_job=ReplicatedJob(max_concurrent=1, total_completions=1))
+    container = ContainerSpec(image="job:1", mounts=tuple(map(mount, ("cache", "files", "rows"))))
+    spec = build.service("a_report", container_spec=container).spec
+    await disks.world.services.create(replace(spec, mode=job))
+    await disks.rest()
+    await back_up(nodes)
+    await disks.node("n1", state=NodeState.DOWN)
+    groups = recovery_groups.find_groups(nodes.store.view(), "n1")
+    assert [group.volumes for group in groups] == [("files", "rows", "cache")]
+    await recover(nodes)
+    assert stopped(disks) <= {"a_report"}
+
+
+@pytest.mark.parametrize("seconds", [1, 15, 23, 25])
+async def test_the_same_command_goes_on_after_a_change_of_leader(disks, nodes, seconds):
+    await create(disks, "a_web", "uploads", "cache")
+    await create(disks, "a_worker", "cache")
+    await create(disks, "b_web", "cache2")
+    await back_up(nodes)
+    nodes.seconds[actions.RESTORE] = 20
+    await disks.node("n1", state=NodeState.DOWN)
+    async with at_most(seconds):
+        await recover(nodes)
+    await disks.change_leader()
+    await recover(nodes)
+    assert (stopped(disks), started_empty(disks)) == (set(), {"cache", "cache2"})
+
+
+@pytest.mark.parametrize("has_backup", [True, False])
+async def test_a_volume_of_project_files_is_data_like_any_other(disks, nodes, has_backup):
+    """The project has only its first files, not what the application has written since."""
+    await back_up(nodes)
+    entry = project_mounts.ProjectMount(kind="volume", target="/media", source="./media")
+    labels = {project_mounts.LABEL: project_mounts.to_label([entry])}
+    container = ContainerSpec(image="app:1", labels=labels, mounts=(mount("media"),))
+    web = await disks.world.create("a_web", container_spec=container, constraints=["node.id==n1"])
+    await disks.rest()
+    await disks.update(web, constraints=[])
+    if has_backup:
+        assert await nodes.run() == ""
+    await disks.node("n1", state=NodeState.DOWN)
+    await recover(nodes)
+    assert (bool(stopped(disks)), disks.stale) == (not has_backup, [])
+    await recover(nodes, "media")
+    assert not stopped(disks)
+    assert started_empty(disks) == (set() if has_backup else {"media"})
+
+
+async def test_the_recovered_volumes_of_a_preview_still_expire_with_it(disks, nodes):
+    names = ("uploads", "cache")
+    owned = (replace(mount(name), volume_options=owned_options(name)) for name in names)
+    await create_database(disks, "app:1", *owned)
+    expiry = StackExpiry(created_at=LoopClock().now(), volumes=names, is_over=True)
+    for name in names:  # as a deployment does
+        await disks.world.put(replace(records.get(nodes.store.view(), name), owner="a"))
+    await back_up(nodes)
+    await disks.node("n1", state=NodeState.DOWN)
+    await recover(nodes)
+    assert (stopped(disks), started_empty(disks)) == (set(), {"cache"})
+
+    await disks.node("n1", state=NodeState.READY)
+    [service] = nodes.store.view().find(Service)
+    [home] = disks.where(service)
+    await disks.remove(service)
+    await disks.world.put(Stack(id="a", spec=Annotations(name="a"), expiry=expiry))
+    for name in names:
+        found = expired_volumes.removable_copies(nodes.store.view(), "a", name)
+        assert found == {(name, "n1"), (name, home)}
+
+
+def owned_options(name):
+    return VolumeOptions(labels={STACK: "a", "shoal.backup": "off" if name == "cache" else "on"})
