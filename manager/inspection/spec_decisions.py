@@ -11,7 +11,7 @@ from common.model.service import Service, ServiceSpec
 from common.volumes.service_kind import ServiceKind, ServiceRole, classify_service
 from manager.deployments.contents import spec_image
 from manager.inspection.decision import Decision, label_override
-from manager.specs import defaults, extensions, update_order
+from manager.specs import defaults, extensions, local_volumes, update_order
 
 _FILE = "the file"
 _DRIFTED = "differs from the last deployment"
@@ -169,7 +169,7 @@ def _replicas(service: Service, origin: ServiceOrigin) -> Iterator[Decision]:
 
 def _update_order(service: Service, origin: ServiceOrigin) -> Iterator[Decision]:
     """Yield the order where it is not the file's, or the plain default of a worker."""
-    spec = service.spec
+    spec = local_volumes.with_kept_volumes(service.spec, service)
     key = "deploy.update_config.order"
     is_requested = update_order.requests_start_first(spec)
     is_default = origin.section is not None and not origin.states(*key.split("."))

@@ -17,6 +17,7 @@ from manager.orchestrator.kept_volumes import with_anonymous_volumes
 from manager.orchestrator.lasting_hostname import name_task
 from manager.routes import baselines, maintenance
 from manager.scheduler.health_rule import choose_health_rule
+from manager.specs import update_order
 from tests.unit.manager.inspection.project import POSTGRES, decision_calls
 
 WEB = {"image": "web:1"}
@@ -300,6 +301,15 @@ def test_an_anonymous_volume_can_be_given_up(project):
     project.follow(project.row("anonymous volume", "/files")["Override"], "--accept-losses")
     view = project.team.store.view()
     assert with_anonymous_volumes(view, project.service(), []).anonymous_volumes == ()
+
+
+def test_a_kept_volume_is_shown_to_decide_the_order_of_a_route(project):
+    volume = AnonymousVolume(target="/files", name="s_app-files", slot=1, is_mounted=True)
+    deployed(project, ROUTED).change_service(anonymous_volumes=(volume,))
+    row = project.row("update order")
+    assert row["Value"] == "stop-first"
+    project.follow(row["Override"])
+    assert update_order.is_start_first(project.service())
 
 
 def test_a_host_name_can_be_chosen(project):
