@@ -3,7 +3,9 @@
 Its name does not lead there: that may be random, and is a new one after a removal of the service.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+
+from msgspec.structs import replace
 
 from common.model.backups import BackupPlan, Snapshot
 from common.model.service import Service
@@ -16,14 +18,14 @@ from manager.store.view import View
 from manager.volume_rules import consumers, records
 
 
-def find_saved_name(
+def find_saved_names(
     view: View,
     plan: BackupPlan,
     snapshots: Sequence[Snapshot],
     request: RestoreRequest,
     volume: str,
-) -> str:
-    """Return the name that the files for `volume` have in the repository, or "" if it has none."""
+) -> list[str]:
+    """Return the names that the files for `volume` have in the repository, the best one first."""
     path = records.get(view, volume).anonymous_path
     for user in consumers.services_mounting(view, volume):
         own = consumers.service_stack(user.spec)
@@ -34,9 +36,25 @@ def find_saved_name(
         found = [one for one in snapshots if one.stack == stack and one.name in names]
         saved = snapshot_selection.names_up_to(plan, found, names, request.version)
         fitting = (one for one in found if one.name in saved)
-        if best := max(fitting, key=lambda one: (one.name in present, one.made_at), default=None):
-            return best.name
-    return ""
+        ranked = sorted(fitting, key=lambda one: (one.name in present, one.made_at), reverse=True)
+        if ranked:
+            return [*dict.fromkeys(one.name for one in ranked)]
+    return []
+
+
+def named_as_successors(
+    snapshots: Sequence[Snapshot], successors: Mapping[str, str]
+) -> list[Snapshot]:
+    """Return `snapshots`, with those of earlier volumes also under their successors' names.
+
+    A volume that has stayed is still backed up, but those versions lead to its successor.
+    """
+    renamed = list(snapshots)
+    for earlier, name in successors.items():
+        begun = min(one.made_at for one in snapshots if one.name == name)
+        before = (one for one in snapshots if one.name == earlier and one.made_at < begun)
+        renamed += (replace(one, name=name) for one in before)
+    return renamed
 
 
 def _present_names(view: View, service: str, path: str) -> Iterator[str]:

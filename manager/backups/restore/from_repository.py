@@ -123,9 +123,11 @@ class RepositorySource:
             wanted = [name for name in wanted if name not in anonymous] or wanted
         sources = _sources(view, source, wanted, snapshots)
         plan = self._repository.plan
+        successors: dict[str, str] = {}  # of the volumes that a service had before its removal
         for name in anonymous.intersection(sources):
-            saved_as = anonymous_sources.find_saved_name(view, plan, snapshots, request, name)
-            sources[name] = saved_as or sources[name]
+            if saved_as := anonymous_sources.find_saved_names(view, plan, snapshots, request, name):
+                sources[name] = saved_as[0]
+                successors |= dict.fromkeys(saved_as[1:], saved_as[0])
         # The backup may be from before an image has brought its volume.
         known = snapshot_selection.names_up_to(plan, snapshots, sources.values(), request.version)
         present = {k: one for k, one in sources.items() if one in known or k not in anonymous}
@@ -144,7 +146,8 @@ class RepositorySource:
         )
         if request.version.strip().lower() == snapshot_selection.LATEST:
             snapshot_selection.check_not_outdated(view, found)
-            snapshot_selection.check_same_volume(snapshots, found)
+            renamed = anonymous_sources.named_as_successors(snapshots, successors)
+            snapshot_selection.check_same_volume(renamed, found)
             snapshot_selection.check_no_data_loss(view, found)
         chosen = {volume: found[sources[name]] for volume, name in names.items() if name in sources}
         _describe_for_audit(view, chosen)

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from common.errors import Conflict
 from common.model.backups import backup_version
 from common.protocol import backups as actions
 from common.protocol.backups import BackupResult
@@ -89,10 +90,25 @@ async def test_a_version_chooses_between_the_volumes_before_and_after_a_removal(
         await stacks.deploy("shop")
         stacks.rows("shop").add(3)
         assert await repository.run() == ""
-        for version, rows in ((first, {1}), ("latest", {3})):
+        second = backup_version(repository.snapshots[-1].made_at)
+        for version, rows in ((first, {1}), (second, {3})):
             assert await repository.restore("shop", version=version) == ""
             await stacks.rest()
             assert stacks.rows("shop") == rows
+
+
+@pytest.mark.parametrize("flags", ["", "--volumes"])
+async def test_the_backup_of_a_database_that_was_just_set_up_again_is_not_taken_unasked(flags):
+    async with saved_shop() as (stacks, repository):
+        first = backup_version(repository.snapshots[0].made_at)
+        await stacks.run(f"stack rm {flags} shop")
+        await stacks.deploy("shop")
+        stacks.rows("shop").add(3)
+        assert await repository.run() == ""
+        await stacks.deploy("staging")
+        for name, source in (("shop", ""), ("staging", "shop")):
+            with pytest.raises(Conflict, match=f"for its earlier files, add --version {first}"):
+                await repository.restore(name, source=source)
 
 
 @pytest.mark.parametrize("flags", ["", "--volumes"])
