@@ -6,6 +6,7 @@ different files may share a name, and a stack that already uses the volume goes 
 another program, and with the volume at another path, shows a different file.
 """
 
+import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -31,6 +32,7 @@ REMEDY = (
     "remove name: from the volume, so that each stack gets its own; or, to share the files, write "
     "external: true"
 )
+_REGISTRY = re.compile(r"\A[^/]*[.:][^/]*/")
 _REMEMBERED_MAX = 3  # any number of previews may have had a volume as an external one
 
 
@@ -151,11 +153,21 @@ def _are_unrelated(volume: str, one: Service, other: Service) -> bool:
     # A built image is named after its service, so its name says nothing.
     if any(map(_is_built, (one, other))):
         return False
-    ours, theirs = map(consumers.image_repo_and_digest, images)
+    ours, theirs = map(_image_words, images)
     if not ours.isdisjoint(theirs) or any(map(local_volumes.is_stateful, (one, other))):
         return False
     ours, theirs = (_targets(each, volume) for each in (one, other))
     return bool(ours and theirs) and ours.isdisjoint(theirs)
+
+
+def _image_words(image: str) -> set[str]:
+    """Return the digest and the words of the repository, without its registry.
+
+    Environments may have their own repositories, such as shop-staging or acme/shop/pr-17.
+    """
+    names = consumers.image_repo_and_digest(image)
+    paths = (_REGISTRY.sub("", name) for name in names)
+    return {word for path in paths for word in re.split("[-_./]+", path)}
 
 
 def _is_built(service: Service) -> bool:

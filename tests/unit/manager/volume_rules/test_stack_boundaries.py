@@ -81,12 +81,12 @@ async def start_namesake(disks: Disks, stack: str, image: str, target: str):
 
 
 async def test_a_namesake_from_another_file_shares_the_volume(disks: Disks) -> None:
-    first = await start_namesake(disks, "shop", "shop:1", "/uploads")
+    first = await start_namesake(disks, "shop", "images.test/shop:1", "/uploads")
     await store_owner(disks)
-    second = await start_namesake(disks, "files", "sftp:1", "/home")
+    second = await start_namesake(disks, "files", "images.test/sftp:1", "/home")
     assert disks.where(second) == disks.where(first) != []
     with pytest.raises(Conflict, match="belongs to stack files"):
-        await start_namesake(disks, "test", "sftp:2", "/home")
+        await start_namesake(disks, "test", "images.test/sftp:2", "/home")
     preview = replace(second.spec, name="pr_app", labels={STACK: "pr"})
     container = ContainerSpec(image="other:1", mounts=(mount("pr"),))
     preview = replace(preview, task_template=TaskSpec(container_spec=container))
@@ -99,7 +99,10 @@ async def test_a_namesake_from_another_file_shares_the_volume(disks: Disks) -> N
     ("first", "second", "target"),
     [
         ("shop:1", "shop:2", "/moved"),
-        ("shop:1", "shop-staging:1", "/uploads/"),
+        ("shop:1", "other:1", "/uploads/"),
+        ("shop:1", "shop-staging:1", "/moved"),
+        ("live.test/shop:1", "dev.test:5000/shop:1", "/moved"),
+        ("images.test/shop/main:1", "images.test/shop/pr-17:1", "/moved"),
         ("shop:1", "shoal.invalid/test_app", "/moved"),
         ("shoal.invalid/shop_app", "shop:1", "/moved"),
         ("postgres:17", "bitnami/postgresql:17", "/bitnami"),
