@@ -276,6 +276,21 @@ def test_a_value_of_another_role_reaches_no_further_stack(team):
     team.run("stack deploy --trust-env s")
 
 
+def test_a_profile_of_another_role_reaches_no_further_stack(team):
+    compose = """
+    services:
+      web: {image: web, env_file: .env}
+      refresh: {image: web, profiles: [refresh], volumes: ['live:/live']}
+    volumes: {live: {name: shop_data, external: true}}
+    """
+    store(team, "pr", "COMPOSE_PROFILES=refresh")
+    be(team, "ci", {"compose.yaml": compose})
+    inventory = VolumeInventory(plain=("shop_data",), stacks={"shop_data": "shop"})
+    team.change(Node, lambda node: replace(node, volumes=inventory))
+    assert "has stored COMPOSE_PROFILES, so its limits apply" in refusal(team)
+    team.run("stack deploy --trust-env s")
+
+
 def test_the_compose_file_of_another_role_reaches_no_further_stack(team):
     labels = "deploy: {labels: {shoal.api: view, shoal.api.stacks: 's${LEVEL:+hop}'}}"
     be(team, "pr", {"compose.yaml": COMPOSE % labels})
