@@ -17,7 +17,7 @@ import struct
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
-from socket import AF_INET, AF_INET6
+from socket import AF_INET, AF_INET6, IPPROTO_TCP
 from typing import NamedTuple
 
 from common.model.cluster import NODE_PREFIX
@@ -144,7 +144,24 @@ def ruleset(
             for link in names.closed
         ),
         nft.add_rule(table, "inp", *nft_maps.reject_rule(shape, expr.match_local_address())),
+        *_refuse_own_clients(names),
         *_leave(names, subnets),
+    ]
+
+
+def _refuse_own_clients(names: TableAndLinkNames) -> list[Message]:
+    """Return rules that refuse this machine's TCP connections to ports without backends.
+
+    The chain `inp` would be too late: by then, conntrack has stored such a connection as one that
+    is not redirected. The next one from its source port would be refused, even if there is a task.
+
+    UDP is left to `inp`, or `send` would fail with EPERM. `_redirect_udp` deletes its entries.
+    """
+    tcp = expr.load_l4proto(0), expr.compare(0, bytes([IPPROTO_TCP]))
+    refuse = nft_maps.reject_rule(names.layout, [*tcp, *expr.match_local_address()])
+    return [
+        nft.add_base_chain(names.table, "own", "filter", nft.OUTPUT, nft.FILTER),
+        nft.add_rule(names.table, "own", *refuse),
     ]
 
 

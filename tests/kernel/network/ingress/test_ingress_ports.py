@@ -29,7 +29,7 @@ from worker.network.conntrack_cleanup import ConntrackSweepQueue
 from worker.network.ingress.filter_rules import TableAndLinkNames
 from worker.network.ingress.nat_table import HostPortMapping, NatTable
 from worker.network.ipam import Address
-from worker.network.model import HostPort, SandboxSpec
+from worker.network.model import HostPort, Sandbox, SandboxSpec
 from worker.network.netlink import nft
 from worker.network.netlink.connection import NETFILTER, NetlinkSocket
 from worker.network.netns import NetnsThread
@@ -128,6 +128,8 @@ async def test_a_published_port_without_an_active_task_is_refused(make_lab: Make
     for node in lab.nodes:
         assert (await ask(client, node.address, 8080)).keys() == {"!ConnectionRefusedError"}
         assert (await ask(node.netns, "127.0.0.1", 8080)).keys() == {"!ConnectionRefusedError"}
+        udp = await run(node.netns, "ask-udp", "127.0.0.1", "8080", "1")
+        assert udp == [["!ConnectionRefusedError", ""]]
     await web.activate(web.replicas[0], True)
     moved = msgspec.structs.replace(
         web.entry, ports=(PublishedPort(protocol="tcp", published=9090, target=80),)
@@ -136,6 +138,45 @@ async def test_a_published_port_without_an_active_task_is_refused(make_lab: Make
     for node in lab.nodes:
         assert (await ask(client, node.address, 9090)).keys() == {"web.10"}
         assert (await ask(client, node.address, 8080)).keys() == {"!ConnectionRefusedError"}
+
+
+@pytest.mark.parametrize("lacking", ["task", "service"])
+async def test_a_source_port_that_was_refused_gets_through_once_a_task_is_active(
+    make_lab: MakeLab, lacking: str
+) -> None:
+    lab = await make_lab(1)
+    await lab.join()
+    (node,) = lab.nodes
+    sh("ip", "-n", node.netns, "addr", "add", "fd77::1/64", "dev", "eth0", "nodad")
+    await lab.put(Peer(node_id="n1", index=1, address=node.address, ipv6=("fd77::1",)))
+    web = await published(lab, 1)
+    (replica,) = web.replicas
+    ways = [
+        (f"{lab.prefix}-client", node.address),
+        (replica.sandbox.netns, node.address),
+        (node.netns, node.address),
+        (node.netns, "127.0.0.1"),
+        (node.netns, "fd77::1"),
+    ]
+
+    async def answers() -> list[str]:
+        return [(await run(netns, "one-port", "8080", "tcp", at))[0][0] for netns, at in ways]
+
+    await (web.activate(replica, False) if lacking == "task" else lab.remove(web.entry))
+    assert await answers() == ["!ConnectionRefusedError"] * len(ways)
+    await (web.activate(replica, True) if lacking == "task" else lab.put(web.entry))
+    assert await answers() == ["web.10"] * len(ways)
+
+
+async def test_a_port_without_a_task_does_not_keep_a_node_from_that_port_elsewhere(
+    make_lab: MakeLab,
+) -> None:
+    lab = await make_lab(1)
+    await lab.join()
+    await published(lab, 0)
+    outside = Sandbox(id="outside", netns=f"/run/netns/{lab.prefix}-client")
+    await lab.serve(outside, "outside", 8080)
+    assert await ask(lab.nodes[0].netns, "10.77.0.100", 8080) == {"outside": 1}
 
 
 async def test_a_published_port_can_be_limited_to_some_addresses(make_lab: MakeLab) -> None:
