@@ -132,6 +132,8 @@ def release_error_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         jumps: dict[str, ErrorJump] = {}
         for service in stack_objects(view, stack, Service):
             names = [route.name for route in service_routes(service) if route.check != CHECK_OFF]
+            # The search for troubles reads the whole stack.
+            names = [name for name in names if traffic.total(name, release.finished_at, now).errors]
             troubles = outside_causes.find(view, release, service, now) if names else []
             for name in names:
                 if jump := late_failures.find_error_jump(traffic, name, release, troubles, now):

@@ -1,6 +1,7 @@
 """Finds the troubles of nodes and dependencies that explain a service's failures. Does no I/O."""
 
 import datetime as dt
+from collections import defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -10,7 +11,7 @@ from common.model.service import Service
 from common.model.task import Task
 from common.reason_codes import Reason
 from common.volumes.service_kind import classify_service
-from manager.orchestrator import dependencies
+from manager.orchestrator import dependencies, task_watch
 from manager.store.view import View
 
 AFTERMATH = dt.timedelta(seconds=30)  # a database recovers, and programs notice lost connections
@@ -30,21 +31,13 @@ def find(view: View, release: Deployment, service: Service, now: dt.datetime) ->
     changed = {step.service_id for step in release.steps if step.is_changed}
     needed = _needed_services(view, release.stack, service)
     tasks = [task for id in (service.id, *needed) for task in view.find(Task, service_id=id)]
-    incidents = [
-        *_outages_of_nodes(view, {task.node_id for task in tasks} - {""}, release.created_at),
-        *_kills_for_others(view, {service.id, *needed}, changed),
-    ]
-    for id in needed - changed:
-        of_service = view.find(Incident, subject=id)
-        incidents += (outage for outage in of_service if outage.kind is IncidentKind.NO_TASK)
+    unchanged = needed - changed
+    incidents = list(_outages_of_nodes(view, tasks, release.created_at))
+    for id in (service.id, *needed):
+        incidents += _incidents_of_service(view, id, changed, counts_outages=id in unchanged)
     troubles = [Trouble(each.start, (each.end or now) + AFTERMATH) for each in incidents]
-    # An unhealthy stateful task keeps running, so it has no incident.
-    troubles += (
-        Trouble(task.updated_at - _CHECK_DELAY, now + AFTERMATH)
-        for task in tasks
-        if task.service_id in needed - changed
-        if task.desired_state.to_run and task.status.reason is Reason.FAILING_CHECK
-    )
+    of_unchanged = (task for task in tasks if task.service_id in unchanged)
+    troubles += filter(None, (_unhealthy_time(task, release, now) for task in of_unchanged))
     return troubles
 
 
@@ -54,33 +47,81 @@ def evidence_start(troubles: list[Trouble], since: dt.datetime, at: dt.datetime)
 
 
 def _needed_services(view: View, stack: str, service: Service) -> set[str]:
-    """Return its dependencies and theirs, and the stack's stateful services, which few declare."""
-    members = view.find(Service, stack=stack)
-    needed = {member.id for member in members if classify_service(member).is_stateful}
-    seen = {service.id}
+    """Return its dependencies, and the stack's stateful services, which few declare.
+
+    One that depends on `service` is left out, as it may fail because of it.
+    """
+    stateful = {
+        member.id
+        for member in view.find(Service, stack=stack)
+        if classify_service(member).is_stateful
+        if service.id not in _dependencies(view, member)
+    }
+    return (stateful | _dependencies(view, service)) - {service.id}
+
+
+def _dependencies(view: View, service: Service) -> set[str]:
+    """Return the ids of its declared dependencies, and of theirs."""
+    seen: set[str] = set()
     queue = [service]
     while queue:
         for name in dependencies.dependency_names(queue.pop().spec):
             new = [other for other in view.find(Service, name=name) if other.id not in seen]
             seen.update(other.id for other in new)
             queue += new
-    return (needed | seen) - {service.id}
+    return seen
 
 
-def _outages_of_nodes(view: View, node_ids: set[str], since: dt.datetime) -> Iterator[Incident]:
-    """Leave out those from before `since`: the release has succeeded in spite of them."""
-    for node_id in node_ids:
+def _outages_of_nodes(view: View, tasks: list[Task], since: dt.datetime) -> Iterator[Incident]:
+    """Yield the outages that have hit one of `tasks`.
+
+    Leave out those from before `since`: the release has succeeded in spite of them.
+    """
+    by_node = defaultdict[str, list[Task]](list)
+    for task in tasks:
+        if task.node_id:
+            by_node[task.node_id].append(task)
+    for node_id, own in by_node.items():
+        is_in_use = any(task.desired_state.to_run for task in own)
+        used_until = max(task.updated_at for task in own) + AFTERMATH
         for incident in view.find(Incident, subject=node_id):
-            if incident.kind in _OF_NODES and incident.start >= since:
+            has_hit = is_in_use or incident.start <= used_until
+            if incident.kind in _OF_NODES and incident.start >= since and has_hit:
                 yield incident
 
 
-def _kills_for_others(view: View, victims: set[str], changed: set[str]) -> Iterator[Incident]:
-    """Yield the kills for memory that something outside of the release has taken."""
-    for id in victims:
-        for incident in view.find(Incident, subject=id):
-            kill = incident.shortage
-            if kill is None or kill.kind is not ShortageKind.NODE_MEMORY or kill.grower is None:
-                continue
-            if kill.grower.service_id not in changed:
-                yield incident
+def _incidents_of_service(
+    view: View, id: str, changed: set[str], *, counts_outages: bool
+) -> Iterator[Incident]:
+    """Yield its kills for memory and its outages, unless the release has taken that memory."""
+    incidents = view.find(Incident, subject=id)
+    own_kills = []
+    for incident in incidents:
+        kill = incident.shortage
+        if kill is None or kill.kind is not ShortageKind.NODE_MEMORY or kill.grower is None:
+            continue
+        if kill.grower.service_id in changed:
+            own_kills.append(incident)
+        else:
+            yield incident
+    for outage in incidents if counts_outages else ():
+        if outage.kind is IncidentKind.NO_TASK and not any(_causes(k, outage) for k in own_kills):
+            yield outage
+
+
+def _causes(kill: Incident, outage: Incident) -> bool:
+    return kill.start - AFTERMATH <= outage.start <= (kill.end or kill.start) + AFTERMATH
+
+
+def _unhealthy_time(task: Task, release: Deployment, now: dt.datetime) -> Trouble | None:
+    """An unhealthy stateful task keeps running, so it has no incident."""
+    if not task.desired_state.to_run:
+        return None
+    if task.status.reason is Reason.FAILING_CHECK:
+        return Trouble(task.updated_at - _CHECK_DELAY, now + AFTERMATH)
+    # A task from before the release that has become healthy after it has recovered.
+    healthy_at = task_watch.running_since(task)
+    is_later = task.created_at < release.created_at and healthy_at > (release.finished_at or now)
+    if task.status.reason is Reason.HEALTHY and is_later:
+        return Trouble(healthy_at - _CHECK_DELAY, healthy_at + AFTERMATH)
+    return None

@@ -10,8 +10,9 @@ from typing import NamedTuple
 import pytest
 from msgspec.structs import replace
 
+from common.model.alert import Consumer, Incident, IncidentKind, Shortage, ShortageKind
 from common.model.deployment import Deployment
-from common.model.extension_labels import DEPENDS_ON
+from common.model.extension_labels import DEPENDS_ON, STATEFUL
 from common.model.node import Node, NodeState
 from common.model.service import UpdateConfig
 from common.model.stack import StackSpec
@@ -26,6 +27,7 @@ from manager.dispatcher import status_updates
 from manager.routes.listing import all_routes
 from manager.routes.readings import read_routes
 from manager.routes.traffic_history import STEP
+from manager.verdicts import outside_causes
 from manager.verdicts.late_failures import WATCH
 from manager.verdicts.progress import evaluate_deploy_step
 from tests.sim.deployment_cluster import cluster
@@ -105,6 +107,22 @@ class Site:
     async def crash(self, name):
         [task] = self.cluster.tasks(name)
         await self.cluster.put(replace(task, status=replace(task.status, state=TaskState.FAILED)))
+
+    async def report_health(self, name, reason):
+        [task] = self.cluster.tasks(name)
+        status = replace(task.status, reason_code=reason.value, timestamp=LoopClock().now())
+        await self.cluster.put(replace(task, status=status))
+
+    async def record_kill(self, victim, grower):
+        """Store that a node has killed a process of the service `victim` for lack of memory."""
+        victim, grower = (
+            Consumer(name=name, service_id=self.cluster.api.services.get(name).id)
+            for name in (victim, grower)
+        )
+        now = LoopClock().now()
+        kill = Shortage(kind=ShortageKind.NODE_MEMORY, at=now, victim=victim, grower=grower)
+        incident = Incident(id=f"n1.{now}", kind=IncidentKind.SHORTAGE, start=now, end=now)
+        await self.cluster.put(replace(incident, subject=victim.service_id, shortage=kill))
 
     def states(self):
         return [past.state for past in history.list_deployments(self.cluster.store.view(), "s")]
@@ -401,6 +419,59 @@ async def test_a_cause_that_is_found_late_counts_if_it_began_in_time(site, after
     assert site.states() == [state]
 
 
+@pytest.mark.parametrize("is_bad", [False, True])
+async def test_crashes_while_the_database_was_unhealthy_do_not_count_afterwards(site, is_bad):
+    labels = {DEPENDS_ON: "db:started"}
+    await site.deploy(1, labels=labels)
+    await site.deploy(2, Program(ends_s=10, times=FOREVER if is_bad else 5), labels=labels)
+    await site.report_health("db", Reason.FAILING_CHECK)
+    await asyncio.sleep(55)
+    assert site.states()[0] == "succeeded"
+    await site.report_health("db", Reason.HEALTHY)
+    await asyncio.sleep(29)
+    assert site.states()[0] == "succeeded"
+    await asyncio.sleep(100)
+    assert site.states()[0] == ("failed" if is_bad else "succeeded")
+
+
+@pytest.mark.parametrize(("grower", "state"), [("s_db", "succeeded"), ("s_jobs", "failed")])
+async def test_kills_for_memory_count_only_if_the_release_has_taken_it(site, grower, state):
+    await site.deploy(1)
+    await site.deploy(2, Program(ends_s=10))
+    for _ in range(6):
+        await site.record_kill("s_jobs", grower)
+        await asyncio.sleep(15)
+    assert site.states()[0] == state
+
+
+async def test_a_stateful_service_does_not_excuse_the_one_that_it_depends_on(site):
+    for version, program in ((1, None), (2, Program(ends_s=10))):
+        stack = site.stack(version, program)
+        jobs, db = stack.services
+        db = replace(db, labels={**db.labels, STATEFUL: "on", DEPENDS_ON: "jobs:started"})
+        assert (await site.cluster.deploy(replace(stack, services=(jobs, db)))).verdict == "ready"
+    site.cluster.agents.fails["db:1"] = TaskState.FAILED
+    await site.crash("db")
+    await asyncio.sleep(70)
+    assert site.states()[0] == "failed"
+
+
+async def test_a_node_that_only_an_earlier_task_has_used_excuses_nothing(site):
+    await site.deploy(1)
+    await site.deploy(2, Program(ends_s=100))
+    await asyncio.sleep(20)
+    [old] = [task for task in site.cluster.store.view().all(Task) if image_of(task) == "jobs:1"]
+    await site.cluster.put(replace(old, node_id="spare"))
+    await asyncio.sleep(40)
+    now = LoopClock().now()
+    spare = build.node("spare")
+    down = replace(spare.status, state=NodeState.DOWN, down_since=now)
+    await site.cluster.put(replace(spare, status=down))
+    await asyncio.sleep(290)
+    assert site.cluster.store.view().find(Incident, subject="spare")
+    assert site.states()[0] == "failed"
+
+
 async def test_after_a_rollback_that_failed_later_the_next_goes_further_back(site):
     for version in (1, 2, 3):
         await site.deploy(version)
@@ -495,6 +566,32 @@ async def test_errors_while_the_database_is_down_are_not_the_releases(site, is_b
     assert await serve(20, 50) == []
     problems = await serve(90, 50 * is_bad)
     assert [problem.severity for problem in problems] == ["error"] * is_bad
+
+
+async def test_errors_while_the_database_was_unhealthy_do_not_count_afterwards(site):
+    serve = await release_with_visitors(site, **{DEPENDS_ON: "db:started"})
+    await site.report_health("db", Reason.FAILING_CHECK)
+    assert await serve(90, 50) == []
+    await site.report_health("db", Reason.HEALTHY)
+    assert await serve(10, 50) == []
+    assert [problem.severity for problem in await serve(90, 50)] == ["error"]
+
+
+@pytest.mark.parametrize("grower", ["s_db", "s_jobs"])
+async def test_a_release_that_takes_the_memory_of_its_database_is_not_excused(site, grower):
+    serve = await release_with_visitors(site, **{DEPENDS_ON: "db:started"})
+    for _ in range(4):
+        await site.crash("db")
+        await site.record_kill("s_db", grower)
+        problems = await serve(30, 50)
+    assert [problem.severity for problem in problems] == ["error"] * (grower == "s_jobs")
+
+
+async def test_no_cause_is_sought_for_a_route_without_errors(site, monkeypatch):
+    """The search reads the whole stack, and a console asks several times a second."""
+    serve = await release_with_visitors(site)
+    monkeypatch.delattr(outside_causes, "find")
+    assert await serve(60, 0) == []
 
 
 async def test_no_rollback_is_advised_after_the_service_has_gone_back_by_itself(site):
