@@ -1,4 +1,4 @@
-"""Converts between names and numbers of signals, as Docker's API uses them. Does no I/O."""
+"""Reads the names and numbers of signals, as Docker's API uses them. Does no I/O."""
 
 import signal
 
@@ -25,11 +25,3 @@ def parse_signal(text: str) -> int:
     if not 0 < found <= _LAST:
         raise Invalid(f"Invalid signal: {text}")
     return found
-
-
-def signal_name(value: int) -> str:
-    """Return a signal's name, such as SIGTERM for 15, or its number if it has no name."""
-    try:
-        return signal.Signals(value).name
-    except ValueError:
-        return str(value)

@@ -156,14 +156,6 @@ def _first_names(names: list[str]) -> str:
     return f"{shown} and {len(names) - _NAMES_MAX} more"
 
 
-def changed_variables(texts: Iterable[str]) -> Iterator[str]:
-    """Yield the names of the variables that differ, from the texts of `describe_changes`."""
-    for text in texts:
-        field, _, names = text.partition(": ")
-        if field == "Env" and names != _ORDER:
-            yield from names.split(", ")
-
-
 def _may_show(value: Any) -> bool:
     if isinstance(value, dict | list | tuple):
         return False
