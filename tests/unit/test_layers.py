@@ -1,6 +1,7 @@
-"""Checks which directories import which others (docs/design.md, "Directories")."""
+"""Checks which directories import which others (docs/design.md, "Directories" and below)."""
 
 import ast
+import functools
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator
@@ -23,7 +24,7 @@ MAY_IMPORT = {
 }
 
 # Modules whose results depend only on their inputs. So they must not import the modules in WORLD.
-CORES = [
+PURE = [
     "common/model",
     "common/protocol",
     "manager/raft/core.py",
@@ -36,6 +37,196 @@ CORES = [
     "cli/flags/service/spec.py",
 ]
 WORLD = {"asyncio", "os", "secrets", "selectors", "socket", "subprocess", "threading", "time"}
+
+# The cluster manager. Here and below, a name is a module, or a package with all that it contains.
+CORE = [
+    "manager.raft",
+    "manager.store",
+    "manager.ca",
+    "manager.control",
+    "manager.allocator",
+    "manager.orchestrator",
+    "manager.scheduler",
+    "manager.dispatcher",
+    "worker.agent",
+    "worker.engine",
+    "worker.runtime",
+    "worker.images",
+    "worker.network",
+]
+# What is built on the core. Modules in neither list, such as those for volumes, serve both.
+PLATFORM = [
+    # deployments
+    "common.model.deployment",
+    "common.model.stack",
+    "common.model.stack_inputs",
+    "common.model.stack_run",
+    "common.probes",
+    "common.protocol.port_checks",
+    "manager.deployments",
+    "manager.dry_run",
+    "manager.inspection",
+    "manager.queries.held_specs",
+    "manager.queries.stacks",
+    "manager.verdicts",
+    # projects
+    "common.compose",
+    "common.model.project_mounts",
+    "manager.queries.ephemeral_data",
+    "manager.queries.kept_files",
+    "worker.volumes.project_files",
+    # routes
+    "common.model.certificates",
+    "common.model.route_label",
+    "common.model.routes",
+    "common.protocol.route_options",
+    "common.protocol.route_settings",
+    "common.protocol.route_table",
+    "manager.acme",
+    "manager.queries.route_password",
+    "manager.routes",
+    "worker.proxy",
+    # backups
+    "common.model.backups",
+    "common.protocol.backups",
+    "manager.backups",
+    "manager.queries.backup_job_template",
+    "manager.specs.backup_job_names",
+    "manager.specs.backup_labels",
+    "worker.backups",
+    # diagnosis
+    "common.model.alert",
+    "common.model.remedy",
+    "common.protocol.problem",
+    "manager.alerts",
+    "manager.diagnosis",
+    "manager.history",
+]
+# This list may only shrink. The platform writes what it has decided into the spec or the task, and
+# the core reads it there.
+CORE_IMPORTS_OF_PLATFORM = {
+    "manager.allocator.allocations": {"common.model.routes"},
+    "manager.allocator.allocator": {"common.model.routes"},
+    "manager.dispatcher.agent_connection": {"common.protocol.port_checks"},
+    "manager.dispatcher.assignments.assignments": {
+        "common.model.routes",
+        "common.model.stack",
+        "common.protocol.route_table",
+    },
+    "manager.dispatcher.assignments.endpoint_tracker": {"common.model.routes"},
+    "manager.dispatcher.assignments.previews": {"common.model.stack"},
+    "manager.dispatcher.assignments.proxy_detection": {"common.model.routes"},
+    "manager.dispatcher.assignments.route_table": {
+        "common.model.certificates",
+        "common.model.route_label",
+        "common.model.routes",
+        "common.protocol.route_options",
+        "common.protocol.route_table",
+        "manager.queries.route_password",
+        "manager.routes.baselines",
+        "manager.routes.cookie_domains",
+        "manager.routes.error_page",
+        "manager.routes.listing",
+        "manager.routes.maintenance",
+        "manager.routes.proxy_service",
+    },
+    "manager.dispatcher.delayed_stops": {"common.model.routes"},
+    "manager.dispatcher.dispatcher": {"common.protocol.port_checks", "manager.history.shortages"},
+    "manager.dispatcher.requests.one_off_runs": {"common.model.stack_run"},
+    "manager.dispatcher.requests.port_checks": {
+        "common.protocol.port_checks",
+        "manager.routes.baselines",
+        "manager.routes.port_status",
+    },
+    "manager.dispatcher.status_updates": {"common.probes.listening_ports"},
+    "manager.dispatcher.store_watcher": {"common.model.certificates", "common.model.stack"},
+    "manager.orchestrator.garbage_collector": {
+        "common.model.deployment",
+        "common.model.stack",
+        "manager.queries.stacks",
+    },
+    "manager.orchestrator.global_services": {"manager.routes.proxy_service"},
+    "manager.orchestrator.kept_volumes": {"manager.queries.kept_files"},
+    "manager.orchestrator.lasting_hostname": {"manager.queries.kept_files"},
+    "manager.orchestrator.partitioned_nodes": {"common.model.routes"},
+    "manager.orchestrator.rebalance": {"manager.queries.kept_files"},
+    "manager.orchestrator.reconcile_state": {"manager.routes.proxy_service"},
+    "manager.orchestrator.removed_stacks": {
+        "common.model.deployment",
+        "common.model.stack",
+        "common.model.stack_inputs",
+    },
+    "manager.orchestrator.restart": {"common.model.routes"},
+    "manager.orchestrator.secret_versions": {"common.model.deployment"},
+    "manager.orchestrator.service_conflicts": {"manager.routes.validation"},
+    "manager.orchestrator.task_reaper": {"manager.queries.kept_files"},
+    "manager.orchestrator.task_watch": {"common.probes.boot_watch"},
+    "manager.orchestrator.update": {"common.probes.health_rules"},
+    "manager.scheduler.awaited_ports": {
+        "common.probes.boot_watch",
+        "common.probes.listening_ports",
+    },
+    "manager.scheduler.data_locality": {"manager.queries.held_specs", "manager.queries.kept_files"},
+    "manager.scheduler.filters": {"common.model.routes"},
+    "manager.scheduler.health_rule": {"common.model.deployment", "common.probes.health_rules"},
+    "manager.scheduler.scheduler": {"manager.queries.kept_files"},
+    "manager.store.new_fields": {"common.model.stack"},
+    "manager.store.tables": {
+        "common.model.alert",
+        "common.model.backups",
+        "common.model.certificates",
+        "common.model.deployment",
+        "common.model.stack",
+    },
+    "worker.agent.agent": {"common.protocol.port_checks", "worker.proxy.node_proxy"},
+    "worker.agent.container_config": {"common.model.routes", "common.probes.health_rules"},
+    "worker.agent.executor": {
+        "common.model.project_mounts",
+        "common.model.route_label",
+        "common.model.routes",
+        "common.probes.boot_watch",
+        "common.probes.listening_ports",
+        "common.protocol.port_checks",
+        "worker.proxy.haproxy_container",
+        "worker.proxy.http_status_check",
+        "worker.proxy.log_filter",
+        "worker.proxy.node_proxy",
+    },
+    "worker.agent.http_error_grace": {"common.probes.http_probe", "worker.proxy.http_status_check"},
+    "worker.agent.port_checker": {
+        "common.probes.half_open",
+        "common.probes.http_probe",
+        "common.probes.listening_ports",
+        "common.protocol.port_checks",
+    },
+    "worker.agent.project_file_copies": {
+        "common.model.project_mounts",
+        "worker.volumes.project_files.project_file_access",
+        "worker.volumes.project_files.project_file_rules",
+    },
+    "worker.agent.project_mounts": {
+        "common.model.project_mounts",
+        "worker.volumes.project_files.project_file_record",
+        "worker.volumes.project_files.project_file_sync",
+    },
+    "worker.agent.routed_port_check": {"common.model.routes", "worker.proxy.not_listening_status"},
+    "worker.agent.session": {"common.protocol.port_checks"},
+    "worker.agent.task_images": {"common.compose.stack_labels", "common.model.routes"},
+    "worker.agent.task_manager": {
+        "common.probes.boot_watch",
+        "common.probes.health_rules",
+        "common.probes.listening_ports",
+        "worker.proxy.not_listening_status",
+    },
+    "worker.agent.task_secrets": {"common.model.project_mounts"},
+    "worker.agent.task_states": {"common.probes.health_rules"},
+    "worker.engine.health": {"common.probes.health_rules"},
+    "worker.engine.stats_and_top": {"common.probes.boot_watch"},
+    "worker.engine.stats_collector": {"common.probes.boot_watch"},
+    "worker.engine.task_journals": {"common.model.project_mounts"},
+    "worker.network.local.network_store": {"common.model.routes"},
+    "worker.network.sandbox.isolation_rules": {"common.model.routes"},
+}
 
 
 @pytest.mark.parametrize("package", sorted(MAY_IMPORT))
@@ -57,10 +248,10 @@ def test_only_the_lab_imports_pyroute2() -> None:
     assert users == {"lab"}
 
 
-@pytest.mark.parametrize("core", CORES)
-def test_pure_modules_import_no_io_or_time_modules(core: str) -> None:
-    paths = sources(core)
-    assert paths, f"{core} is not there any more: mend the list"
+@pytest.mark.parametrize("place", PURE)
+def test_pure_modules_import_no_io_or_time_modules(place: str) -> None:
+    paths = sources(place)
+    assert paths, f"{place} is not there any more: mend the list"
     for path in paths:
         reached = {name for name in imports(path) if name.split(".")[0] in WORLD}
         assert not reached, f"{path.relative_to(ROOT)} imports {reached}"
@@ -71,6 +262,7 @@ def test_the_check_of_imports_finds_a_forbidden_import() -> None:
     assert {"node.api.server.streaming", "asyncio"} <= found
 
 
+@functools.cache
 def module_imports() -> dict[str, set[str]]:
     """Return the imports of each module, with those inside functions, and those for types."""
     paths = {
@@ -146,6 +338,55 @@ def test_the_check_finds_circles_through_subpackages(
     modules: dict[str, set[str]], parts: set[str]
 ) -> None:
     assert set(circle(package_imports(modules))) == parts
+
+
+def is_within(module: str, places: Collection[str]) -> bool:
+    return any(f"{module}.".startswith(f"{place}.") for place in places)
+
+
+def platform_imports(modules: dict[str, set[str]]) -> set[tuple[str, str]]:
+    """Return a pair for each module of the core and each of the platform that it imports."""
+    return {
+        (module, other)
+        for module, imported in modules.items()
+        if is_within(module, CORE)
+        for other in imported
+        if is_within(other, PLATFORM)
+    }
+
+
+def test_the_core_has_no_new_import_of_the_platform() -> None:
+    new = platform_imports(module_imports()) - platform_imports(CORE_IMPORTS_OF_PLATFORM)
+    assert not new, "let the platform write its decision into the spec or the task"
+
+
+def test_each_listed_import_of_the_platform_still_exists() -> None:
+    listed = {
+        (module, other)
+        for module, imported in CORE_IMPORTS_OF_PLATFORM.items()
+        for other in imported
+    }
+    gone = listed - platform_imports(module_imports())
+    assert not gone, "remove it from CORE_IMPORTS_OF_PLATFORM, so that it cannot come back"
+
+
+def test_each_part_of_the_core_and_the_platform_exists() -> None:
+    """A renamed part would escape the check."""
+    modules = module_imports()
+    gone = [
+        place
+        for place in CORE + PLATFORM
+        if place not in modules and f"{place}.__init__" not in modules
+    ]
+    assert not gone
+
+
+def test_the_check_finds_only_imports_from_the_core_to_the_platform() -> None:
+    modules = {
+        "manager.scheduler.new": {"manager.routes.new", "manager.routes_like", "manager.store.new"},
+        "manager.routes.new": {"manager.scheduler.new", "manager.deployments.new"},
+    }
+    assert platform_imports(modules) == {("manager.scheduler.new", "manager.routes.new")}
 
 
 def test_modules_named_in_docstrings_and_comments_exist() -> None:
