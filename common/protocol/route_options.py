@@ -149,6 +149,10 @@ def with_label(options: Options, label: OptionLabel) -> Options:
     """Return `options` with the value of `label`. Raises Invalid."""
     option = _OPTIONS[label.option]
     is_setting = label.option in SETTING_LABELS
+    if label.group and label.option == labels.ROUTE_REDIRECT and label.text.lower() == OFF:
+        raise Invalid(
+            f"label {label.key[:120]} = {OFF!r}: a route inherits no redirect; remove this label"
+        )
     if label.is_off:
         value = getattr(RouteSettings() if is_setting else Options(), option.field)
     else:

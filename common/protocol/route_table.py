@@ -33,6 +33,7 @@ class RouteOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     settings: RouteSettings = RouteSettings()
     check_digest: str = ""  # see `manager.queries.route_password.check_token`
     cookie_domain: str = ""  # by which a sticky route shares its cookie with other hosts
+    lacks_password: bool = False  # whether its secret is missing or unusable, so nobody gets in
 
     def __repr__(self) -> str:
         return f"RouteOptions({self.redirect!r}, {self.strips}, {self.timeout_s}, {self.secret_id})"

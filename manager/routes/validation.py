@@ -1,7 +1,9 @@
 """Refuses routes that could not work, or would harm other routes."""
 
+import functools
 import itertools
 from collections.abc import Iterable, Mapping, Sequence
+from ipaddress import IPv4Network, IPv6Network, collapse_addresses
 
 from common.crypto import server_certificate
 from common.errors import Conflict, Invalid
@@ -198,18 +200,45 @@ def _check_hosts_agree(service: Service, listed: Sequence[ServiceRoute]) -> None
 def _check_no_way_around(service: Service, listed: Sequence[ServiceRoute]) -> None:
     """A route that strips its path leads to every path of its port, also to a protected one."""
     for locked, other in itertools.product(listed, [route for route in listed if route.strips]):
-        if locked.strips or (other.host, other.port) != (locked.host, locked.port):
+        if locked.strips or other.port != locked.port or not _share_host(locked, other, listed):
             continue
+        is_same_password = locked.password.lower() == other.password.lower()
         for option, is_lacking in (
-            (extension_labels.ROUTE_PASSWORD, locked.password and not other.password),
-            (extension_labels.ROUTE_ALLOW, locked.settings.allow and not other.settings.allow),
+            (extension_labels.ROUTE_PASSWORD, locked.password and not is_same_password),
+            (extension_labels.ROUTE_ALLOW, _admits_others(other, locked)),
         ):
             if is_lacking:
                 raise Invalid(
                     f"label {locked.label_of(option)} of {service.spec.name} would not protect "
                     f"{locked.name}, because {other.name}{locked.path} is stripped to the same "
-                    f"path; protect {other.name} too, or do not strip it"
+                    f"path; protect {other.name} in the same way, or do not strip it"
                 )
+
+
+def _share_host(one: ServiceRoute, other: ServiceRoute, listed: Sequence[ServiceRoute]) -> bool:
+    """Whether requests with the same host can reach both routes."""
+    if one.host == other.host:
+        return True
+    wide, exact = (one, other) if one.host.startswith(routes.WILDCARD) else (other, one)
+    if wide.host != routes.wildcard_for_host(exact.host):
+        return False
+    preferred = (route.path for route in listed if route.host == exact.host)
+    return not any(f"{wide.path}/".startswith(f"{path}/") for path in preferred)
+
+
+def _admits_others(route: ServiceRoute, locked: ServiceRoute) -> bool:
+    """Whether `route` allows an address that `locked` refuses."""
+    own, allowed = route.settings.allow, locked.settings.allow
+    if not allowed or own == allowed:
+        return False
+    return not own or _merged_ranges(own + allowed) != _merged_ranges(allowed)
+
+
+@functools.lru_cache(maxsize=256)
+def _merged_ranges(ranges: tuple[str, ...]) -> frozenset[str]:
+    ipv4 = collapse_addresses(IPv4Network(text) for text in ranges if ":" not in text)
+    ipv6 = collapse_addresses(IPv6Network(text) for text in ranges if ":" in text)
+    return frozenset(map(str, (*ipv4, *ipv6)))
 
 
 def check_new_secret(view: View, secret: Secret) -> None:

@@ -193,7 +193,8 @@ def _by_name(routes: Iterable[RouteEntry]) -> dict[str, RouteEntry]:
 
 
 def _is_protected(route: RouteEntry) -> bool:
-    return bool(route.options.secret_id) or route.options.settings.refuses_visitors
+    options = route.options
+    return bool(options.secret_id) or options.lacks_password or options.settings.refuses_visitors
 
 
 def _protected_paths(routes: Mapping[str, RouteEntry]) -> dict[str, list[str]]:
@@ -206,7 +207,15 @@ def _protected_paths(routes: Mapping[str, RouteEntry]) -> dict[str, list[str]]:
     for route in filter(_is_protected, routes.values()):
         for host in {route.host, wildcard_for_host(route.host)}:
             locked.setdefault(host, []).append(route)
-    return {
+    # A wildcard serves the other paths of its names, and /app/.. leads to those.
+    wildcards = {host for host, found in locked.items() if any(one.host == host for one in found)}
+    beside_wildcards: dict[str, list[str]] = {
+        name: []
+        for name, route in routes.items()
+        if route.host not in routes and not route.host.startswith(WILDCARD)
+        if wildcard_for_host(route.host) in wildcards
+    }
+    return beside_wildcards | {
         name: [
             ("" if one.host == route.host else one.host) + f"{one.path.lower()}/"
             for one in others
@@ -429,9 +438,13 @@ def commands_for_update(
         if old.certificates.get(host) != digest:
             pem = wanted.certificates[host]
             yield from _put_certificate(host, pem, is_new=host not in old.certificates)
-    for name, entries in new.maps.items():
-        if name not in both:
-            yield from _change_map(map_file_path(name), old.maps[name], entries)
+    # No request for a protected route may fall to a wider, open one in between. So exact hosts come
+    # before wildcards, and go after them. `_change_map` does the same for longer paths.
+    rest = {name: old.maps[name] | new.maps[name] for name in new.maps if name not in both}
+    for name, entries in rest.items():
+        yield from _change_map(map_file_path(name), old.maps[name], entries)
+    for name, entries in reversed(rest.items()):
+        yield from _change_map(map_file_path(name), entries, new.maps[name])
     # HAProxy logs an alert when a backend loses its last server. That is to mean that a route has
     # no task, so a backend that no route uses any more keeps a server that leads nowhere.
     for backend, servers in old.servers.items():
@@ -463,8 +476,8 @@ def _put_certificate(host: str, pem: CertificatePem, *, is_new: bool) -> Iterato
 def _change_map(path: str, old: dict[str, str], new: dict[str, str]) -> Iterator[HAProxyCommand]:
     if old == new:
         return
-    for key, value in new.items():
-        if old.get(key) != value:
-            yield HAProxyCommand(f"{'set' if key in old else 'add'} map {path} {key} {value}")
-    for key in old.keys() - new.keys():
+    changed = [key for key, value in new.items() if old.get(key) != value]
+    for key in sorted(changed, key=len, reverse=True):
+        yield HAProxyCommand(f"{'set' if key in old else 'add'} map {path} {key} {new[key]}")
+    for key in sorted(old.keys() - new.keys(), key=len):
         yield HAProxyCommand(f"del map {path} {key}")

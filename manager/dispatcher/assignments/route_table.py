@@ -294,8 +294,8 @@ class RouteTable:
             with contextlib.suppress(Invalid):
                 secret_id, digest = secret.id, route_password.salted_hash(secret)
         # Without a usable password, the route is closed to everybody.
-        has_servers = not route.redirect and (digest or not route.password)
-        servers = _servers(route, targets) if has_servers else ()
+        lacks_password = bool(route.password) and not digest
+        servers = () if route.redirect or lacks_password else _servers(route, targets)
         answers = self._answers.get(route.service.id, {})
         return RouteEntry(
             host=route.host,
@@ -321,6 +321,7 @@ class RouteTable:
                 settings=route.settings,
                 check_digest=self._check_digest(route),
                 cookie_domain=domains.get(route.host, "") if route.settings.sticky else "",
+                lacks_password=lacks_password,
             ),
         )
 

@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pytest
 from msgspec.structs import replace
@@ -29,6 +29,7 @@ from manager.store.view import Tx
 from tests.support import build
 from tests.support.fakes.memory_proposer import memory_store
 from tests.support.local_proxy import Answer, LocalProxy, echo_server, routed
+from worker.proxy import haproxy_state
 from worker.proxy.maintenance_rules import DEFAULT_PAGE
 
 
@@ -259,6 +260,15 @@ SPELLINGS = (
     *("x/..;/admin", "admin;x", "admin%2Fx", "admin\\x", "%2Fadmin", "admin%00", "admin%20"),
     *("admin/open/../x", "admin/open/%2e%2e/x", "admin/open/..%2fx"),
 )
+HARMLESS = (
+    "wiki/cd%20..",
+    "a%20.%20b",
+    "100%25",
+    "x/...",
+    ".well-known/x",
+    "x/%252ejs",
+    "x?y=/../",
+)
 
 
 @pytest.mark.parametrize("host", ["a.test", "*.a.test"])
@@ -276,8 +286,46 @@ def test_no_spelling_leads_past_a_protected_path_of_the_same_service(
             assert proxy.get(f"{name}/{path}").status == refusal
         for path in SPELLINGS:
             assert proxy.get(f"{name}/{path}").status == 400, path
-        for path in ("", "administrator", "x/admin", "admin/open/x"):
-            assert proxy.get(f"{name}/{path}").status == 200
+        for path in ("", "administrator", "x/admin", "admin/open/x", *HARMLESS):
+            assert proxy.get(f"{name}/{path}").status == 200, path
+
+
+def test_no_spelling_leads_from_an_exact_host_past_its_wildcard(
+    proxy: LocalProxy, port: int
+) -> None:
+    listed = f"x.a.test/app:{port},y.a.test:{port},admin=*.a.test/admin:{port}"
+    proxy.put(routed("web", {"": listed, "admin.password": "login"}))
+    urls = "x.a.test/admin", "x.a.test/app/../admin", "x.a.test/app/admin", "y.a.test/x/../admin"
+    assert [proxy.get(url).status for url in urls] == [401, 400, 200, 200]
+
+
+def test_no_spelling_leads_past_a_path_whose_secret_is_missing(
+    proxy: LocalProxy, port: int
+) -> None:
+    listed = f"a.test:{port},admin=a.test/admin:{port}"
+    proxy.put(routed("web", {"": listed, "admin.password": "missing"}))
+    paths = "", "admin", "/admin", "x/../admin"
+    assert [proxy.get(f"a.test/{path}").status for path in paths] == [200, 503, 400, 400]
+
+
+def test_a_path_stays_protected_at_each_step_of_a_change(
+    proxy: LocalProxy, port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seen, make_commands = set(), haproxy_state.commands_for_update
+
+    def commands(*arguments: Any) -> Iterator[haproxy_state.HAProxyCommand]:
+        for command in make_commands(*arguments):
+            yield command
+            seen.add(proxy.get("a.test/admin").status)
+
+    whole = routed("web", {"": f"a.test:{port}", "password": "login"})
+    part = routed("web", {"": f"a.test:{port},x=a.test/admin:{port}", "x.password": "login"})
+    proxy.put(whole)
+    monkeypatch.setattr(haproxy_state, "commands_for_update", commands)
+    for service in (part, whole, part):
+        proxy.put(service)
+    proxy.put(part, removed=True)
+    assert seen == {401, 404}
 
 
 def test_each_password_opens_only_its_route_and_follows_its_secret(

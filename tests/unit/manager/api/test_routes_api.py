@@ -131,6 +131,7 @@ def test_an_accepted_route_has_only_harmless_characters(pieces: list[str], at: i
         ([named({"admin.trusted": "::/0"})], "'shoal.route.admin.trusted' is not known"),
         ([named({"admin": "c.test/b:80"})], "write shoal.route.OPTION or shoal.route.NAME.OPTION"),
         ([named({"admin.timeout": "off"})], "admin.timeout = 'off': .* 1s to 24h"),
+        ([named({"admin.redirect": "off"})], "admin.redirect = 'off': .* remove this label"),
         ([named({"admin.hsts": "1d"})], "admin.hsts of t_a applies to a whole host"),
         ([named({"cert": "s_tls", "admin.cert": "off"})], "admin.cert of t_a applies to a whole"),
         ([named({"admin.password": "ann:pw"})], "^(?!.*ann:pw).*admin.password .* is not found"),
@@ -142,6 +143,15 @@ def test_an_accepted_route_has_only_harmless_characters(pieces: list[str], at: i
         (
             [named({"x.strip": "on", "y.allow": "::1"}, "x=c.test/v1:80,y=c.test/admin:80")],
             "y.allow of t_a would not protect c.test/admin, because c.test/v1/admin is",
+        ),
+        *(
+            ([named({"x.strip": "on"} | labels, listed)], "of t_a would not protect")
+            for labels, listed in (
+                ({"y.allow": "::1"}, "x=*.c.test/v1:80,y=a.c.test/admin:80"),
+                ({"y.allow": "::1"}, "x=a.c.test/v1:80,y=*.c.test:80"),
+                ({"y.allow": "::1", "allow": "::/64"}, "x=c.test/v1:80,y=c.test/admin:80"),
+                ({"y.password": "a", "password": "b"}, "x=c.test/v1:80,y=c.test/admin:80"),
+            )
         ),
         ([publishing("t_a", 80)], "t_a publishes port 80"),
         ([publishing("t_a", 443, "host")], "t_a publishes port 443"),
@@ -288,6 +298,9 @@ async def test_new_forms_wait_for_all_nodes(world: World, spec: ServiceSpec) -> 
         ("x=c.test/v1:81,y=c.test/admin:80", {"x.strip": "on", "y.allow": "::1"}),
         ("x=c.test/v1:80,y=c.test/admin:80", {"strip": "on", "y.allow": "::1"}),
         ("x=c.test/v1:80,y=c.test/admin:80", {"x.strip": "on", "allow": "::1"}),
+        ("x=*.c.test/v1:80,y=a.c.test:80", {"x.strip": "on", "y.allow": "::1"}),
+        ("x=a.c.test/v1:80,y=b.c.test:80", {"x.strip": "on", "y.allow": "::1"}),
+        ("x=c.test/v1:80,c.test:80", {"x.strip": "on", "x.allow": "::1", "allow": "::/64,0.0.0.0"}),
         ("x=c.test:80,x=c.test/a:80,d.test:80", {"x.hsts": "1d"}),
     ],
 )
