@@ -236,7 +236,9 @@ def _frontend(scheme: str, *, trusts: bool, logs: bool, compresses: bool) -> Ite
     # of no new tasks or passwords. So that one passes the request on to the current worker.
     handover = f"{DIRECTORY}/sockets/{scheme}"
     yield from (f"backend current-{scheme} from plain", "  timeout server 24h")
+    yield "  use-server http2 if { fc_http_major 2 }"  # or its task would get no :authority
     yield f"  server current {handover} send-proxy-v2"
+    yield f"  server http2 {handover} send-proxy-v2 proto h2 weight 0"
     if compresses:
         yield compression.first_pass_backend(scheme)
     yield f"frontend {scheme} from plain"
