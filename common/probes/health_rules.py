@@ -30,6 +30,12 @@ def is_checked_late(task: Task, *, has_state: bool) -> bool:
     return has_state or task.health_rule in (AWAITED, WORKER)
 
 
+def may_set_up_data(container: ContainerSpec, *, exposes_ports: bool) -> bool:
+    """Say whether an unknown database may run here: an image's own server, on lasting files."""
+    is_server = exposes_ports and service_kind.runs_image_command(container)
+    return is_server and bool(service_kind.writable_directories(container))
+
+
 def has_data(task: Task) -> bool:
     """Say whether the successor of `task` would find what it has left half done."""
     container = task.spec.container_spec or ContainerSpec()

@@ -84,11 +84,13 @@ def container_create_args(
     node: NodeDescription,
     volumes: Mapping[str, MountedVolume] = _NONE,
     image_env: Iterable[str] = (),
+    *,
+    exposes_ports: bool = False,
 ) -> ContainerCreateArgs:
     """Return the configuration for the container of `task` on this node.
 
-    `volumes` are the task's cluster volumes, by their paths in the container. Raises Invalid,
-    NotSupported or Forbidden if the task cannot run on this node.
+    `volumes` are the task's cluster volumes, by their paths in the container. `exposes_ports` is
+    about its image. Raises Invalid, NotSupported or Forbidden if the task cannot run on this node.
     """
     spec = container_spec(task)
     _refuse_unsupported(spec, node)
@@ -105,7 +107,7 @@ def container_create_args(
         tty=spec.tty,
         open_stdin=spec.open_stdin,
         working_dir=spec.dir,
-        labels=_labels(task, spec) | _health_labels(task, image_env),
+        labels=_labels(task, spec) | _health_labels(task, image_env, exposes_ports=exposes_ports),
         healthcheck=_NO_CHECK if health_rules.skips_image_check(task) else spec.healthcheck,
         stop_signal=spec.stop_signal or None,
         stop_timeout=_whole_seconds(spec.stop_grace_period),
@@ -154,8 +156,9 @@ def _labels(task: Task, spec: ContainerSpec) -> dict[str, str]:
     }
 
 
-def _health_labels(task: Task, image_env: Iterable[str]) -> dict[str, str]:
-    if health_rules.is_checked_late(task, has_state=_has_state(task, image_env)):
+def _health_labels(task: Task, image_env: Iterable[str], *, exposes_ports: bool) -> dict[str, str]:
+    may_set_up = health_rules.may_set_up_data(container_spec(task), exposes_ports=exposes_ports)
+    if health_rules.is_checked_late(task, has_state=may_set_up or _has_state(task, image_env)):
         return {health_rules.LATE_CHECK_LABEL: ""}
     return {}
 

@@ -334,8 +334,10 @@ class EngineExecutor:
         image_env = self._images.environment(image)
         task = await inherited_files.with_volume_names(self._engine, self._images, task)
         given = task, self._describe(), self._volumes.mounts_for_task(task), image_env
+        exposes_ports = self._images.exposes_ports(image)
         plan = await run_cpu_bound(
-            estimate_render_cost(task.spec), lambda: container_config.container_create_args(*given)
+            estimate_render_cost(task.spec),
+            lambda: container_config.container_create_args(*given, exposes_ports=exposes_ports),
         )
         body = self._runs.with_client_stdio(task, adapt_mounts_to_node(plan.body, self._sockets))
         if routes.is_proxy_task(task):

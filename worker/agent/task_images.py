@@ -105,6 +105,13 @@ class TaskImages:
             return ()
         return telling_variables(config.env or (), config.entrypoint, config.cmd)
 
+    def exposes_ports(self, name: str) -> bool:
+        """Say whether an image has an EXPOSE; no if this node lacks the image."""
+        try:
+            return bool(self._images.get(name).config.exposed_ports)
+        except NotFound:
+            return False
+
     def volumes(self, name: str) -> tuple[str, ...]:
         """Return the paths that an image declares as VOLUME; none if this node lacks the image."""
         try:

@@ -11,6 +11,7 @@ import pytest
 
 from common.errors import Unavailable
 from common.model.container import ContainerCreate, HostConfig, RestartPolicy
+from common.model.mounts import Mount
 from common.model.node import NodeDescription
 from common.model.task import (
     SECOND,
@@ -449,6 +450,26 @@ async def test_a_task_without_a_port_is_checked_at_once_unless_it_may_be_a_datab
     container = await run_container(engine, healthcheck=CHECK, labels=labels)
     await asyncio.sleep(2)
     assert container.health == health
+
+
+@pytest.mark.parametrize(
+    ("change", "exposes_ports", "is_late"),
+    [
+        ({}, True, True),
+        ({"args": ("--verbose",)}, True, True),
+        ({}, False, False),
+        ({"args": ("worker",)}, True, False),
+        ({"mounts": ()}, True, False),
+        ({"mounts": (Mount(source="data", target="/data", read_only=True),)}, True, False),
+    ],
+)
+def test_an_image_s_own_server_with_a_volume_waits_for_its_port(change, exposes_ports, is_late):
+    fields = {"image": "ledger", "mounts": (Mount(source="data", target="/data"),)} | change
+    spec = TaskSpec(container_spec=ContainerSpec(**fields))
+    states = {"status": TaskStatus(state=TaskState.NEW), "desired_state": TaskState.RUNNING}
+    task = Task(id="t", service_id="s", spec=spec, health_rule=COMPOSE, **states)
+    created = container_create_args(task, NodeDescription(), exposes_ports=exposes_ports)
+    assert (LATE_CHECK_LABEL in created.body.labels) == is_late
 
 
 @pytest.mark.parametrize(
