@@ -134,6 +134,12 @@ def known_databases(view: View, stack: str) -> dict[str, list[DatabaseFiles]]:
     return _Comparison(view, StackSpec(name=stack), {}).databases_by_volume()
 
 
+def recorded_databases(view: View, volume: str) -> list[DatabaseFiles]:
+    """Return the files that removed stacks have left in `volume`."""
+    record = records.get(view, volume)
+    return [files for files in record.databases if files.generation == record.generation]
+
+
 def record_versions(tx: Tx, stack: str) -> None:
     """Store the versions of its databases with the volumes of `stack`, before that is removed."""
     if any(is_older(cluster.release, _RELEASE) for cluster in tx.all(Cluster)):
@@ -244,8 +250,7 @@ class _Comparison:
         return None
 
     def _recorded(self, volume: str) -> list[DatabaseFiles]:
-        record = records.get(self._view, volume)
-        return [files for files in record.databases if files.generation == record.generation]
+        return recorded_databases(self._view, volume)
 
     def _earlier_servers(self) -> Iterator[_Server]:
         """Yield the servers that are known to have run on their files, newest first."""

@@ -18,13 +18,16 @@ from common.model.service import Service
 from common.model.stack import Stack
 from common.protocol.node_resources import ResourceReport
 from manager.api import stack_variables
+from manager.api.volume_homes import describe_homes
 from manager.deployments import contents, history, version_changes
 from manager.inspection import input_decisions, learned_values, stack_decisions
 from manager.inspection.decision import Decision
 from manager.inspection.spec_decisions import ServiceOrigin, spec_decisions
 from manager.queries.stacks import stack_objects
 from manager.scheduler.task_sizes import TaskSizes
+from manager.specs.local_volumes import volume_record_names
 from manager.store.view import View
+from manager.volume_rules import records
 
 
 def inspect_stack(
@@ -48,6 +51,8 @@ def inspect_stack(
 
     deployed = {spec.name: spec for spec in contents.unpack(last).stack.services} if last else {}
     databases = version_changes.known_databases(view, name)
+    volumes = {volume for service in services for volume in volume_record_names(service)}
+    homes = {volume: list(describe_homes(view, records.get(view, volume))) for volume in volumes}
     sizes = TaskSizes()
     for node_id, report in reports.items():
         sizes.put(node_id, report.tasks, is_current=True)
@@ -59,7 +64,7 @@ def inspect_stack(
         )
         of_service = [
             *spec_decisions(service, origin),
-            *learned_values.learned_values(view, service, databases, sizes.of(service.id)),
+            *learned_values.learned_values(view, service, homes, databases, sizes.of(service.id)),
         ]
         rows += [decision.to_json(spec.name) for decision in of_service]
     return rows

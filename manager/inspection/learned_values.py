@@ -11,7 +11,9 @@ from common.model.service import Service
 from common.model.task import Task
 from common.model.volume import DatabaseFiles
 from common.probes import health_rules
-from manager.api.volume_homes import describe_homes
+from common.volumes.service_kind import writable_directories
+from manager.api.volume_homes import VolumeHomeInfo
+from manager.deployments.version_changes import recorded_databases
 from manager.inspection.decision import Decision, label_override
 from manager.routes import baselines
 from manager.scheduler.awaited_ports import choose_awaited_ports
@@ -22,12 +24,17 @@ from manager.volume_rules import records
 
 
 def learned_values(
-    view: View, service: Service, databases: Mapping[str, Sequence[DatabaseFiles]], size: TaskSize
+    view: View,
+    service: Service,
+    homes: Mapping[str, Sequence[VolumeHomeInfo]],
+    databases: Mapping[str, Sequence[DatabaseFiles]],
+    size: TaskSize,
 ) -> Iterator[Decision]:
-    """`databases` are by the names of their volumes."""
+    """`homes` and `databases` are by the names of their volumes."""
     for volume in local_volumes.volume_record_names(service):
-        yield from _homes(view, service, volume)
-        yield from _data_versions(service, volume, databases.get(volume, ()))
+        yield from _homes(view, service, volume, homes[volume])
+        known = databases.get(volume) or recorded_databases(view, volume)
+        yield from _data_versions(service, volume, known)
     yield from _kept_files(service)
     tasks = [task for task in view.find(Task, service_id=service.id) if task.status.is_up]
     if any(task.health_rule == health_rules.WORKER for task in tasks):
@@ -53,9 +60,11 @@ def learned_values(
         yield Decision("last run", "skipped", "a rollback runs no job")
 
 
-def _homes(view: View, service: Service, volume: str) -> Iterator[Decision]:
+def _homes(
+    view: View, service: Service, volume: str, homes: Sequence[VolumeHomeInfo]
+) -> Iterator[Decision]:
     record = records.get(view, volume)
-    for home in describe_homes(view, record):
+    for home in homes:
         if home.service_id != service.id:
             continue
         waits = home.policy == local_volumes.HOME
@@ -77,20 +86,21 @@ def _data_versions(
         value = f"{files.program} {files.version}"
         if files.distribution:
             value += f" on {files.distribution}"
-        source = f"it has run on {volume}"
-        if stated := service.spec.labels.get(label):
-            value = f"{files.program} {stated}"
-            source = f"its label {label}"
-        yield Decision("data version", value, source, override)
+        stated = service.spec.labels.get(label, "").strip()
+        if stated not in ("", files.version, f"{files.version}-{files.distribution}"):
+            value += f"; its label also allows {stated}"
+        yield Decision("data version", value, f"it has run on {volume}", override)
 
 
 def _kept_files(service: Service) -> Iterator[Decision]:
+    container = service.spec.task_template.container_spec
+    override = label_override(extension_labels.VOLUMES, local_volumes.ANYWHERE)
+    if container is not None and writable_directories(container):
+        override = ""  # the label would also let tasks start without these
     for volume in service.anonymous_volumes:
         value = volume.name if volume.is_mounted else f"{volume.name}, only for a rollback"
-        override = label_override(extension_labels.VOLUMES, local_volumes.ANYWHERE)
         source = "guessed: it may hold data"
         yield Decision("anonymous volume", value, source, override, volume.target)
-    container = service.spec.task_template.container_spec
     if service.hostname and container is not None and not container.hostname:
         source = "its files may bear that name"
         yield Decision("host name", service.hostname, source, "hostname: NAME")

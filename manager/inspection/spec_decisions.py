@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from common.compose.section_reader import Section
 from common.compose.stack_labels import PULLED_AT
 from common.docker.image_reference import is_shared_image
@@ -18,6 +20,7 @@ _DRIFTED = "differs from the last deployment"
 _NO_FILE = "its spec; no stored file has it"
 _RESTARTS = {"any": "always", "on-failure": "on failure", "none": "never"}
 _FOLLOWING = ("", "always")  # values of pull_policy
+_MISSING = ("missing", "if_not_present")
 
 
 class ServiceOrigin(NamedTuple):
@@ -39,11 +42,12 @@ class ServiceOrigin(NamedTuple):
 
 def spec_decisions(service: Service, origin: ServiceOrigin) -> Iterator[Decision]:
     spec = service.spec
-    kind = classify_service(service)
+    # A database may have its files in an anonymous volume, which is not in its spec.
+    kind = classify_service(replace(service, spec=local_volumes.with_kept_volumes(spec, service)))
     yield Decision("role", kind.role.value, _role_source(spec, kind, origin))
     yield _stateful(spec, kind)
     yield from _data_directory(kind)
-    yield _image(spec, kind, origin)
+    yield _image(spec, classify_service(service), origin)  # as the command sees it
     yield _restart(spec, kind, origin)
     yield from _replicas(service, origin)
     yield from _update_order(service, origin)
@@ -82,12 +86,11 @@ def _data_directory(kind: ServiceKind) -> Iterator[Decision]:
         mount = kind.data.mount
         directory = kind.configured_directory or mount.target
         value = f"{directory}, in {mount.source}"
-    if not kind.is_guess:
-        yield Decision("data directory", value, "its options or variables, or its image's")
-        return
-    variables = [name for name in kind.database.settings.split() if name.isupper()]
-    override = f"environment.{variables[-1]}: /PATH" if variables else ""
-    yield Decision("data directory", value, "guessed: the usual one", override)
+    source = (
+        "guessed: the usual one" if kind.is_guess else "its options or variables, or its image's"
+    )
+    # No override: a variable such as PGDATA would start the server without its files.
+    yield Decision("data directory", value, source)
 
 
 def _image(spec: ServiceSpec, kind: ServiceKind, origin: ServiceOrigin) -> Decision:
@@ -102,12 +105,15 @@ def _image(spec: ServiceSpec, kind: ServiceKind, origin: ServiceOrigin) -> Decis
         return Decision("image", image, _FILE)
     if "@" not in image:
         return Decision("image", image, "no digest, so nodes may differ", "--resolve-image always")
-    if policy not in _FOLLOWING:
+    is_stateful = kind.is_stateful and kind.role is not ServiceRole.ONE_TIME
+    # The Compose specification exempts the tag latest from the policy missing.
+    is_exempt = policy in _MISSING and ":latest@" in image and not is_stateful
+    if policy not in _FOLLOWING and not is_exempt:
         source = f"pull_policy: {policy}"
         if PULLED_AT in spec.labels:
             source += f"; pulled at {spec.labels[PULLED_AT]}"
         return Decision("image", image, source, "--resolve-image always")
-    if not policy and kind.is_stateful and kind.role is not ServiceRole.ONE_TIME:
+    if not policy and is_stateful:
         return Decision("image", image, "kept, as it is stateful", "--resolve-image always")
     return Decision("image", image, "each deployment looks the tag up", "--resolve-image changed")
 

@@ -1,6 +1,7 @@
 """What `stack inspect` and a first `stack plan` print, and for whom."""
 
 import json
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -9,9 +10,12 @@ from cli.client.client import Client
 from cli.client.errors import ApiError
 from cli.output.views.stack_decisions import format_decisions
 from common.model.deployment import Deployment
+from common.model.service import AnonymousVolume
 from common.model.stack import Stack
+from common.model.volume import DatabaseFiles, VolumeRecord
 from common.protocol.node_resources import ResourceReport, TaskMemory
 from common.reason_codes import Reason
+from manager.inspection import inspect_stack as inspection
 from manager.inspection.inspect_stack import inspect_stack
 from tests.unit.manager.inspection.project import POSTGRES
 
@@ -170,3 +174,57 @@ def test_an_older_daemon_is_named(shop, status):
 
     shop.patch.setattr(Client, "call", refuse)
     assert "needs release 0.7.0" in shop.team.run("stack inspect s", fails=True)
+
+
+def test_a_database_in_a_kept_anonymous_volume_is_said_to_be_there(project):
+    project.write({"app": {"image": "postgres:16"}})
+    project.deploy()
+    path = "/var/lib/postgresql/data"
+    assert project.row("data directory")["Value"] == f"{path}, in no volume"
+    volume = AnonymousVolume(target=path, name="s_app-data", slot=1, is_mounted=True)
+    project.change_service(anonymous_volumes=(volume,))
+    assert project.row("data directory")["Value"] == f"{path}, in s_app-data"
+
+
+@pytest.mark.parametrize("app", [POSTGRES, {"image": "redis:7", "volumes": ["data:/data"]}])
+def test_no_override_takes_a_database_away_from_its_files(project, app):
+    project.write({"app": app})
+    project.deploy()
+    row = project.row("data directory")
+    assert (row["Source"], row["Override"]) == ("guessed: the usual one", "")
+
+
+def test_no_override_of_an_anonymous_volume_gives_up_the_home_of_a_named_one(project):
+    project.write({"app": {"image": "web:1", "volumes": ["data:/uploads"]}})
+    project.deploy()
+    volume = AnonymousVolume(target="/cache", name="s_app-cache", slot=1, is_mounted=True)
+    project.change_service(anonymous_volumes=(volume,))
+    assert project.row("anonymous volume")["Override"] == ""
+
+
+def test_an_outdated_label_does_not_hide_the_version_of_the_data(project):
+    project.write({"app": POSTGRES | {"deploy": {"labels": {"shoal.data_version": "15"}}}})
+    project.deploy()
+    assert (
+        project.row("data version")["Value"] == "PostgreSQL 16 on debian; its label also allows 15"
+    )
+
+
+def test_a_first_plan_shows_the_version_that_a_removed_stack_has_left(project):
+    project.write({"app": POSTGRES})
+    files = DatabaseFiles(
+        service="s_app", program="PostgreSQL", version="16", subpath=".", directory="."
+    )
+    project.team.update(lambda tx: tx.put(VolumeRecord(id="s_data", databases=(files,))))
+    rows = json.loads(project.team.run("stack plan --json"))["Decisions"]
+    assert [row["Value"] for row in rows if row["Kind"] == "data version"] == ["PostgreSQL 16"]
+
+
+def test_the_homes_of_a_volume_are_found_once_for_all_its_services(project):
+    project.write({name: {"image": "web:1", "volumes": ["data:/files"]} for name in ("app", "b")})
+    project.deploy()
+    project.start_task()
+    described = mock.Mock(wraps=inspection.describe_homes)
+    project.patch.setattr(inspection, "describe_homes", described)
+    assert project.row("home")["Service"] == "s_app"
+    assert described.call_count == 1

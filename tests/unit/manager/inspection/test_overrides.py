@@ -57,8 +57,6 @@ CASES = [
     ("update order", ROUTED, "", "start-first; its route", "", None),
     ("update order", ROUTED | {"volumes": ["data:/files"]}, "",
      "stop-first; two tasks would share files, a port or a place", "", None),
-    ("data directory", POSTGRES, "", "/var/lib/postgresql/data, in s_data; guessed: the usual one",
-     "/var/lib/postgresql/data/pg", "/var/lib/postgresql/data/pg, in s_data"),
     ("path", WEB | {"volumes": ["./site:/site:ro"]}, "",
      "a copy for each task; guessed: no service writes to it", "", "volume s_site"),
     ("path", WEB | {"volumes": ["./app.conf:/app.conf"]}, "",
@@ -179,6 +177,8 @@ def test_an_awaited_service_can_be_restarted(project):
         (WEB | {"pull_policy": "always"}, "each deployment looks the tag up", True),
         (POSTGRES, "kept, as it is stateful", False),
         (WEB | {"pull_policy": "missing"}, "pull_policy: missing", False),
+        ({"image": "web:latest", "pull_policy": "missing"}, "each deployment looks", True),
+        ({"image": "mysql:latest", "pull_policy": "missing"}, "pull_policy: missing", False),
         (WEB | {"pull_policy": "daily"}, "pull_policy: daily; pulled at 2", False),
     ],
 )
@@ -272,7 +272,7 @@ def test_a_stated_data_version_lets_the_next_major_version_start(project):
     project.write({"app": POSTGRES | {"image": "postgres:17"}})
     assert "cannot read" in project.team.run("stack deploy", resolves=True, fails=True)
     project.follow(filled(row, "17"), "--accept-losses")
-    assert project.row("data version")["Value"] == "PostgreSQL 17"
+    assert project.row("data version")["Value"].startswith("PostgreSQL 17")
 
 
 def test_the_check_of_a_workers_image_can_be_disabled(project):

@@ -5,24 +5,34 @@ in SHOWN. Or say in LEFT_OUT why nobody needs it in order to predict a deploymen
 """
 
 import ast
+import datetime as dt
 import re
 import typing
 
 import msgspec
+from msgspec.structs import replace
 
-from common.compose.renamed_volumes import VolumeRename
-from common.compose.stack_labels import MountDecision
+from common.compose.renamed_volumes import VolumeRename, encode_renames
+from common.compose.stack_labels import MountDecision, encode_mount_decisions
 from common.model.base import Annotations, Object
 from common.model.deployment import Deployment
+from common.model.image import RegistryAuth
 from common.model.project_mounts import ProjectMount
-from common.model.service import RouteMaintenance, Service, ServiceBaseline
-from common.model.stack import Stack
+from common.model.service import (
+    AnonymousVolume,
+    PullCredentials,
+    RouteMaintenance,
+    Service,
+    ServiceBaseline,
+)
+from common.model.stack import FileOrigins, Stack, StackExpiry
+from common.model.stack_inputs import ContentOptions, EnvFile, EnvVariable, StackInputs
 from common.model.volume import VolumeRecord
 from manager.deployments.contents import DeploymentContents
 from manager.store.tables import KINDS
 from tests.support.paths import ROOT
 from tests.unit.import_graph import sources
-from tests.unit.manager.inspection.project import decision_calls
+from tests.unit.manager.inspection.project import POSTGRES
 
 # Stored objects, and what is packed into their fields and labels
 ROOTS = (
@@ -162,8 +172,116 @@ def test_all_that_a_stack_stores_is_shown_or_left_out_with_a_reason():
     assert sorted(listed) == sorted(stored), "remove what is no longer stored, or listed twice"
 
 
-def test_what_is_called_shown_has_its_decision():
-    assert SHOWN.keys() <= {kind for kind, _ in decision_calls()}
+def store_everything(project):
+    """Deploy a stack that has each kind of state. Return the fields whose text is their name."""
+    marked = set()
+
+    def mark(name):
+        marked.add(name)
+        return name
+
+    def marks(name):
+        return (mark(name),)
+
+    web = {"image": "web:1", "volumes": ["new:/files"]}
+    proxy = {"image": "web:1", "volumes": ["/var/run/docker.sock:/var/run/docker.sock"]}
+    project.write(
+        {
+            "app": POSTGRES,
+            "web": web,
+            "queue": web | {"environment": ["ROLE=worker"]},
+            "proxy": proxy,
+        }
+    )
+    project.deploy("--docker-socket", "m1")
+    project.follow("shoal service scale s_web=2")
+    project.start_task()
+    now = dt.datetime.now(dt.UTC)
+    variable = EnvVariable(
+        name=mark("EnvVariable.name"),
+        text="",
+        source=mark("EnvVariable.source"),
+        stored_by=f"access:{mark('EnvVariable.stored_by')}",
+    )
+    plain = (EnvVariable(name="A", text=""),)
+    inputs = StackInputs(
+        files=(
+            EnvFile(path="", variables=(variable, *plain)),
+            EnvFile(path=mark("EnvFile.path"), variables=plain),
+        ),
+        project_files=marks("StackInputs.project_files"),
+        shell={mark("StackInputs.shell"): ""},
+        fixed={"A": mark("StackInputs.fixed")},
+        limited_to=marks("StackInputs.limited_to"),
+        untrusted=marks("StackInputs.untrusted"),
+        untrusted_paths=marks("StackInputs.untrusted_paths"),
+        build_variables=marks("StackInputs.build_variables"),
+        options=ContentOptions(
+            files=marks("ContentOptions.files"),
+            env_files=marks("ContentOptions.env_files"),
+            profiles=marks("ContentOptions.profiles"),
+        ),
+    )
+    paths = {
+        "./a": MountDecision(
+            kind="bind", source=mark("MountDecision.source"), node=mark("MountDecision.node")
+        ),
+        "./b": MountDecision(kind="volume", source="b", subpath=mark("MountDecision.subpath")),
+    }
+    rename = VolumeRename(
+        **{key: mark(f"VolumeRename.{key}") for key in ("old", "source", "subpath")}
+    )
+    labels = {
+        "shoal.paths": encode_mount_decisions(paths),
+        "x-shoal.renamed_volumes": encode_renames({"new": rename}),
+        "x-shoal.untranslated": mark("x-shoal.untranslated"),
+    }
+    view = project.team.store.view()
+    [stack] = view.find(Stack, name="s")
+    [deployment] = view.find(Deployment, stack="s")
+    volume = AnonymousVolume(
+        target=mark("AnonymousVolume.target"), name=mark("AnonymousVolume.name"), slot=1
+    )
+    service = project.service()
+    login = PullCredentials(repository=mark("PullCredentials.repository"), auth=RegistryAuth())
+    objects = [
+        replace(
+            stack,
+            spec=replace(stack.spec, labels=stack.spec.labels | labels),
+            inputs=inputs,
+            file_origins=FileOrigins(in_git=("./a/file",)),
+            expiry=StackExpiry(created_at=now, at=now, volumes=marks("StackExpiry.volumes")),
+        ),
+        replace(deployment, notes=("digest",)),
+        replace(
+            service,
+            anonymous_volumes=(volume,),
+            hostname=mark("Service.hostname"),
+            credentials=(login,),
+            run_skipped=True,
+        ),
+        ServiceBaseline(id=service.id, answers={mark("ServiceBaseline.answers"): now}),
+        RouteMaintenance(
+            id="m",
+            stack="s",
+            host=mark("RouteMaintenance.host"),
+            allow=marks("RouteMaintenance.allow"),
+        ),
+    ]
+    project.team.update(lambda tx: [tx.put(each) for each in objects])
+    return marked
+
+
+def test_what_is_called_shown_is_printed(project):
+    marked = store_everything(project)
+    rows = project.rows()
+    assert SHOWN.keys() - {row["Kind"] for row in rows} == set()
+    assert marked <= set(names(SHOWN))
+    for kind, fields in SHOWN.items():
+        printed = str([row for row in rows if row["Kind"] == kind])
+        assert {
+            name for name in marked.intersection(fields.split()) if name not in printed
+        } == set()
 
 
 def test_a_new_field_is_noticed():
