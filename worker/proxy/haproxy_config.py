@@ -111,7 +111,7 @@ _GUARD = rf"""\
   acl guards var(txn.backend),map({map_file_path("guard")}),set-var(txn.route) -m found
   acl readable var(txn.plain) -m found
   acl ambiguous path -i -m reg '%(25)?00'
-  acl ambiguous var(txn.decoded) -m reg '[/\\][.][.]?([/\\;]|$)'
+  acl ambiguous var(txn.decoded) -i -m reg '([/\\]|%2f|%5c)([.]|%2e){{1,2}}([/\\;]|%2f|%5c|%3b|$)'
   acl protected var(txn.route),concat(=,txn.plain,/),map_beg({map_file_path("protected")}) -m found
   acl protected var(txn.route),concat(=,txn.host),concat(,txn.plain,/),\
 map_beg({map_file_path("protected")}) -m found

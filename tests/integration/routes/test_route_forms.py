@@ -259,6 +259,7 @@ SPELLINGS = (
     *("/admin", "ADMIN", "%61dmin", "%2561dmin", "./admin", "x/../admin", "x/%2e%2e/admin"),
     *("x/..;/admin", "admin;x", "admin%2Fx", "admin\\x", "%2Fadmin", "admin%00", "admin%20"),
     *("admin/open/../x", "admin/open/%2e%2e/x", "admin/open/..%2fx"),
+    *("x/%252e%252E/admin", "x%252f..%255cadmin", "x/.%252e/admin/%25"),
 )
 HARMLESS = (
     "wiki/cd%20..",
