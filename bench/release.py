@@ -126,8 +126,6 @@ class Site:
                     said += line
                     if "built" in line.lower():
                         moments.setdefault("the image is built", time.time() - began)
-                    if " is live" in line:
-                        moments["the command says it is live"] = time.time() - began
             moments[ENDED] = time.time() - began
             if command.returncode:
                 sys.exit(f"the deployment failed:\n{said}")

@@ -6,7 +6,7 @@ about losses are the leader's: see `manager/deployments/losses.py`.
 
 import os.path
 import shlex
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 
 from cli.deploy import build_settings
@@ -59,22 +59,33 @@ def find_doubts(
     ]
 
 
-def shell_notes(checkout: Checkout) -> Iterator[str]:
-    """Name the values from the shell that no env file has, and that are no doubts."""
+def shell_over_file_notes(checkout: Checkout) -> Iterator[str]:
+    """Name the values from the shell that beat those of an env file, and that are no doubts."""
     project = checkout.project
     lines = {line.name: line for line in project.env_store.chosen.get(PROJECT, ())}
-    values = env_files.evaluate(lines.values(), project.shell).values
-    used = referenced_variables(project) - _PLACES
-    overrides = {loss.subject for loss in _shell_overrides(checkout)}
-    only_there = []
-    for name in sorted((used & project.shell.keys()) - overrides):
-        if name not in values:
-            only_there.append(name)
-        elif project.shell[name] != values[name] and lines[name].source:
+    values = _file_values(checkout)
+    for name in sorted(_from_shell(checkout) & values.keys()):
+        if project.shell[name] != values[name] and lines[name].source:
             yield f"{name} is from your shell, not from {os.path.basename(lines[name].source)}"
-    if only_there:
-        verb = "is" if len(only_there) == 1 else "are"
-        yield f"{', '.join(only_there)} {verb} from your shell"
+
+
+def shell_only_notes(checkout: Checkout) -> Iterator[str]:
+    """Name the values from the shell that no env file has, and that are no doubts."""
+    if names := sorted(_from_shell(checkout) - _file_values(checkout).keys()):
+        verb = "is" if len(names) == 1 else "are"
+        yield f"{', '.join(names)} {verb} from your shell"
+
+
+def _from_shell(checkout: Checkout) -> set[str]:
+    used = referenced_variables(checkout.project) - _PLACES
+    overrides = {loss.subject for loss in _shell_overrides(checkout)}
+    return (used & checkout.project.shell.keys()) - overrides
+
+
+def _file_values(checkout: Checkout) -> Mapping[str, object]:
+    project = checkout.project
+    lines = {line.name: line for line in project.env_store.chosen.get(PROJECT, ())}
+    return env_files.evaluate(lines.values(), project.shell).values
 
 
 def _is_setting(checkout: Checkout, name: str) -> bool:

@@ -1,8 +1,11 @@
-"""Shows a build of a stack: one live line on a terminal, and the failed step if there is one."""
+"""Shows a build of a stack: a live line or, in a pipe, a line each minute; and a failed step."""
 
+import contextlib
 import re
 import shutil
 import sys
+import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, Self
@@ -10,11 +13,13 @@ from typing import Any, Self
 import click
 
 from cli.output.sanitize_terminal import print_unfiltered, replace_control_chars
+from cli.waiting.status_line import REMINDER_S
 
 Messages = Iterator[dict[str, Any]]
 
 _LINES_MAX = 100  # of a failed step; enough for a traceback and what the tool prints after it
 _LINE_MAX = 2000  # characters; a progress bar may never end its line
+_REMINDER_MAX = 300  # characters
 _STEP = re.compile(r"Step (\d+/\d+) : (.*)")
 _ESCAPES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 _BUILDERS_OWN = (" ---> ", "Removing intermediate")
@@ -32,11 +37,18 @@ class BuildLog:
         self._lines: deque[str] = deque(maxlen=_LINES_MAX)  # the output of the step
         self._count = 0  # of all its lines
         self._unended = ""
+        self._status = ""
+        self._has_ended = threading.Event()
+        # A thread, because a step may print nothing for minutes.
+        self._reminder = threading.Thread(target=self._remind, daemon=True)
+        self._reminds = not verbose and not quiet and not self._is_live
 
     def __enter__(self) -> Self:
         if self._verbose:
             click.echo(f"{self._title}: building")
         self.set_status("building")
+        if self._reminds:
+            self._reminder.start()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -55,6 +67,7 @@ class BuildLog:
 
     def set_status(self, text: str) -> None:
         """Replace the live line."""
+        self._status = text
         if self._is_live:
             # Characters beyond ASCII may be wide, and a line that wraps cannot be replaced.
             line = (
@@ -88,7 +101,18 @@ class BuildLog:
             if lines and self._lines[-1].strip():
                 self.set_status(f"{self._step.partition(' ')[0]} {self._lines[-1].strip()}")
 
+    def _remind(self) -> None:
+        start_s = time.monotonic()
+        while not self._has_ended.wait(REMINDER_S):
+            taken_s = time.monotonic() - start_s
+            line = f"{self._title}: still building after {taken_s:.0f} s: {self._status}"
+            with contextlib.suppress(OSError):  # the command's next line reports a closed pipe
+                click.echo(replace_control_chars(line[:_REMINDER_MAX]))
+
     def _end_live_line(self) -> None:
+        self._has_ended.set()
+        if self._reminder.is_alive():
+            self._reminder.join()
         if self._is_live:
             print_unfiltered(_CLEAR, nl=False)
         self._is_live = False

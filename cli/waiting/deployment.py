@@ -29,7 +29,13 @@ from cli.output.fit_table import strip_internal_registry
 from cli.output.sanitize_terminal import print_wrapped
 from cli.waiting.manager_retry import INTERRUPTIONS, ask_leader, follow_leader
 from cli.waiting.service_progress import explain_interruption, read_reports, task_log_excerpt
-from cli.waiting.stack_progress import DeployTimeout, ProgressDisplay, ProgressLine
+from cli.waiting.stack_progress import (
+    DeployTimeout,
+    ProgressDisplay,
+    ProgressLine,
+    describe_pending,
+)
+from cli.waiting.status_line import REMINDER_S
 from common import legacy_messages
 from common.model.extension_labels import ROUTE, SOURCES, STACK
 from common.readiness_verdict import VerdictState
@@ -111,17 +117,32 @@ def start_deployment(client: Client, path: str, request: dict[str, Any]) -> Depl
 
 
 def wait_for_deployment(
-    client: Client, stack: str, number: int, *, timeout_s: float, quiet: bool, verbose: bool
+    client: Client,
+    stack: str,
+    number: int,
+    *,
+    timeout_s: float,
+    quiet: bool,
+    verbose: bool,
+    brief: bool = False,
 ) -> Deployment:
-    """Return a deployment when it has ended. Raises OutcomeUnknown, or another CliError."""
+    """Return a deployment when it has ended. Raises OutcomeUnknown, or another CliError.
+
+    With `brief`, the progress is printed only if the deployment takes long or does not succeed.
+    """
     start_s = time.monotonic()
-    display = _DeploymentDisplay(client.created_s, quiet=quiet, verbose=verbose)
+    display = _DeploymentDisplay(
+        client.created_s, start_s, quiet=quiet, verbose=verbose, brief=brief
+    )
     reports = follow_leader(
         client,
         lambda: _request_reports(client, stack, number),
         lambda report: report["State"] != "running",
     )
-    with explain_interruption("deployment", f"shoal stack history {stack}"):
+    with (
+        explain_interruption("deployment", f"shoal stack history {stack}"),
+        contextlib.closing(display),
+    ):
         for deployment in reports:
             now_s = time.monotonic()
             display.show(deployment, now_s)
@@ -142,11 +163,15 @@ def _request_reports(client: Client, stack: str, number: int) -> Iterator[Deploy
 class _DeploymentDisplay:
     """Shows the services of a deployment, and says once what it does as a whole."""
 
-    def __init__(self, command_start_s: float, *, quiet: bool, verbose: bool) -> None:
+    def __init__(
+        self, command_start_s: float, start_s: float, *, quiet: bool, verbose: bool, brief: bool
+    ) -> None:
         self._command_start_s = command_start_s
         self._quiet = quiet
         self._verbose = verbose
-        self._services = ProgressDisplay(quiet=quiet)
+        self._is_brief = brief
+        self._services = ProgressDisplay(quiet=quiet, hold=brief)
+        self._start_s = self._reminded_s = start_s
         self._has_announced = False
         self._has_named_routes = False
         self._ready_since_s: float | None = None
@@ -169,6 +194,24 @@ class _DeploymentDisplay:
             self._has_named_routes = True
             self._services.print_note("Waiting for the routes and published ports to answer")
         self._services.show(_lines(deployment, verbose=self._verbose))
+        if deployment["State"] == "running":
+            self._remind(deployment, now_s)
+        elif self._is_brief and deployment_outcome(deployment) == "succeeded":
+            jobs = [one for one in deployment["Services"] if one["IsOneTime"]]
+            self._services = ProgressDisplay(quiet=False)  # without the held lines
+            self._services.show(_lines({**deployment, "Services": jobs}, verbose=False))
+
+    def close(self) -> None:
+        self._services.print_held()
+
+    def _remind(self, deployment: Deployment, now_s: float) -> None:
+        if now_s - self._reminded_s < REMINDER_S or sys.stdout.isatty():
+            return
+        self._reminded_s = now_s
+        self._is_brief = False
+        self._services.print_held()
+        what = fmt.replace_control_chars(describe_pending(_pending_services(deployment)))
+        self._services.print_note(f"Still waiting after {now_s - self._start_s:.0f} s: {what}")
 
 
 def _is_live(deployment: Deployment) -> bool:
@@ -304,13 +347,19 @@ def describe_service_states(deployment: Deployment) -> list[str]:
 
 
 def show_object_changes(
-    parts: Iterable[StackObjectChange], otherwise: str = "", *, verbose: bool = True
+    parts: Iterable[StackObjectChange],
+    otherwise: str = "",
+    *,
+    verbose: bool = True,
+    brief: bool = False,
 ) -> None:
     """Print a line for each object that is created, changed or removed, or else `otherwise`.
 
-    With `verbose`, the fields are those of the API, with their values and digests.
+    With `verbose`, the fields are those of the API, with their values and digests. With `brief`,
+    services with the same update share a line.
     """
-    shown: dict[str, None] = {}  # the files of one path can take several secrets
+    shown: dict[tuple[str, ...], str] = {}  # the files of one path can take several secrets
+    updated: dict[str, list[str]] = {}  # the names of services, by their change
     for part in (part for part in parts if part["Action"] != "keep"):
         texts, what = part.get("Changed") or [], f"{part['Kind']} {part['Name']}"
         if title := part.get("Title"):
@@ -318,8 +367,14 @@ def show_object_changes(
         elif not verbose:  # not every change has keys of a compose file
             texts = part.get("Keys") or [_short(t) for t in texts if not t.startswith(SOURCES)]
         changed = f" ({'; '.join(texts)})" if texts else ""
-        shown[f"{_SIGNS[part['Action']]} {part['Action']} {what}{changed}"] = None
-    for line in shown:
+        key = part["Action"], what, changed
+        if brief and (part["Action"], part["Kind"]) == ("update", "service"):
+            names = updated.setdefault(changed, [])
+            names.append(part["Name"])
+            key = "update", "services", changed
+            what = f"services {', '.join(names)}" if len(names) > 1 else what
+        shown[key] = f"{_SIGNS[part['Action']]} {part['Action']} {what}{changed}"
+    for line in shown.values():
         print_wrapped(line)
     if not shown and otherwise:
         click.echo(otherwise)

@@ -34,11 +34,16 @@ class DeployTimeout(CliError):
     """Services are not ready within the time limit."""
 
     def __init__(self, timeout_s: float, left: list[str]) -> None:
-        what = fmt.truncated_list(left, _NAMES_MAX) if left else "its routes do not answer yet"
+        what = describe_pending(left)
         super().__init__(
             f"not done after {timeout_s:g} s: {what}; the deployment continues; to see what is in "
             "the way, run: shoal why"
         )
+
+
+def describe_pending(left: list[str]) -> str:
+    """Say what a deployment waits for. `left` describes the services that are not ready."""
+    return fmt.truncated_list(left, _NAMES_MAX) if left else "its routes do not answer yet"
 
 
 def wait_deployed(
@@ -78,15 +83,28 @@ class ProgressDisplay:
     """Prints one line for each service.
 
     On a terminal, the lines are rewritten, and some are left out if there are too many. In a pipe,
-    each change is a new line.
+    each change is a new line. With `hold`, the lines of a pipe wait for `print_held`.
     """
 
-    def __init__(self, *, quiet: bool) -> None:
+    def __init__(self, *, quiet: bool, hold: bool = False) -> None:
         self._quiet = quiet
         self._live = sys.stdout.isatty()
         self._has_hinted = False
         self._last: dict[str, str] = {}
         self._height = 0  # number of lines on the terminal that can be rewritten
+        self._held: list[str] | None = [] if hold else None
+
+    def print_held(self) -> None:
+        """Print the lines that were held back, and hold none from now on."""
+        for line in self._held or ():
+            click.echo(line)
+        self._held = None
+
+    def _print(self, line: str, *, err: bool = False) -> None:
+        if self._held is None or err:
+            click.echo(line, err=err)
+        else:
+            self._held.append(line)
 
     def show_ctrl_c_hint(self) -> None:
         """Say once what Ctrl-C does."""
@@ -100,7 +118,7 @@ class ProgressDisplay:
         if self._height:
             print_unfiltered(f"\033[{self._height}A\r\033[J", nl=False)
             self._height, self._last = 0, {}
-        click.echo(text, err=err)
+        self._print(text, err=err)
 
     def show(self, found: Mapping[str, ProgressLine]) -> None:
         texts = {name: one.text for name, one in found.items()}
@@ -110,7 +128,7 @@ class ProgressDisplay:
         self._last = texts
         if not self._live:
             for name, text in changed.items():
-                click.echo(f"{name}: {text}")
+                self._print(f"{name}: {text}")
             return
         width, height = shutil.get_terminal_size()
         # If there are more services than lines, leave out finished services first.

@@ -7,6 +7,8 @@ import click
 
 from cli.output.sanitize_terminal import print_unfiltered, replace_control_chars
 
+REMINDER_S = 60.0  # how often a long wait is named in a pipe, so that a CI log shows life
+
 
 class StatusLine:
     """A line that is rewritten on a terminal. In a pipe, each change is a new line.

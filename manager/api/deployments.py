@@ -451,6 +451,8 @@ class Deployments:
         same = replace(stored, stack=rehearsal.stack, unnumbered=rehearsal.unnumbered)
         if same != stored:  # for a rollback to it
             latest = tx.put(replace(latest, packed=contents.pack(same)))
+        if request.notes != latest.notes:
+            latest = tx.put(replace(latest, notes=request.notes))
         return _StartResult(latest, parts, rehearsal.wanted)
 
     def _store_new(

@@ -188,7 +188,7 @@ def deploy(
             err=True,
         )
     style = "json" if output == "text" else output
-    follow_deployment(client, spec["Name"], started, waiting, style)
+    follow_deployment(client, spec["Name"], started, waiting, style, may_be_brief=True)
 
 
 def _checked_lifetime(expires: str, release: str) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -112,25 +113,34 @@ def check_result_format(style: str) -> None:
 
 
 def follow_deployment(
-    client: Client, stack: str, started: DeploymentStarted, how: WaitOptions, style: str = "json"
+    client: Client,
+    stack: str,
+    started: DeploymentStarted,
+    how: WaitOptions,
+    style: str = "json",
+    *,
+    may_be_brief: bool = False,
 ) -> None:
     """Print what a deployment changes, and wait for its end. Raises CliError unless it succeeds.
 
-    `style` is the format of the result for `how.as_json`.
+    `style` is the format of the result for `how.as_json`. With `may_be_brief`, a pipe gets few
+    lines while the command waits for a deployment that creates no service.
     """
     deployment, parts = started["Deployment"], started["Parts"]
+    creates = any((part["Action"], part["Kind"]) == ("create", "service") for part in parts)
+    brief = may_be_brief and not (creates or how.verbose or how.detach or sys.stdout.isatty())
     fmt.show_warnings(started)
     if not how.is_quiet:
         same = "Nothing differs"
         if deployment["State"] == "running":
             same += f" in the specs; deployment {deployment['Number']} completes their rollout"
-        show_object_changes(parts, same, verbose=how.verbose)
+        show_object_changes(parts, same, verbose=how.verbose, brief=brief)
     error: CliError | None = None
     try:
         if not how.detach:
             # An earlier deployment that has ended has no news about its services.
             if deployment["State"] == "running":
-                deployment = _wait(client, stack, deployment["Number"], how)
+                deployment = _wait(client, stack, deployment["Number"], how, brief=brief)
             said = started.get("Warnings") or ()
             news = [text for text in deployment.get("Warnings") or () if text not in said]
             fmt.show_warnings({"Warnings": news})
@@ -163,10 +173,18 @@ def _check_routed(client: Client, stack: str, timeout_s: float) -> None:
         )
 
 
-def _wait(client: Client, stack: str, number: int, how: WaitOptions) -> Deployment:
+def _wait(
+    client: Client, stack: str, number: int, how: WaitOptions, *, brief: bool = False
+) -> Deployment:
     timeout_s = how.timeout / fmt.SECOND_NS
     return output.wait_for_deployment(
-        client, stack, number, timeout_s=timeout_s, quiet=how.is_quiet, verbose=how.verbose
+        client,
+        stack,
+        number,
+        timeout_s=timeout_s,
+        quiet=how.is_quiet,
+        verbose=how.verbose,
+        brief=brief,
     )
 
 

@@ -1,9 +1,11 @@
 """What `stack deploy` and `stack plan` say about the variables that a stack has stored."""
 
-from collections.abc import Iterable
+import time
+from collections.abc import Iterable, Iterator
 
 import click
 
+from cli.deploy.shown_notes import ShownNotes
 from cli.output import format as fmt
 from common.compose.project import Project
 from common.compose.variable_usage import (
@@ -14,7 +16,7 @@ from common.model.stack_inputs import PROJECT
 _LISTED_NAMES_MAX = 10
 
 
-def report_stored_values(project: Project, *, quiet: bool) -> None:
+def report_stored_values(project: Project, notes: ShownNotes, *, quiet: bool) -> None:
     """Say which values are not this checkout's."""
     store = project.env_store
     used = referenced_variables(project) - project.shell.keys()
@@ -27,14 +29,26 @@ def report_stored_values(project: Project, *, quiet: bool) -> None:
     stored -= store.overruled.keys()
     if stored and not quiet:
         see = f"see: shoal stack env ls {project.name}"
-        _say(f"Note: using the stored values of {_listed(stored)}; {see}")
-    if store.overruled:
+        if notes.is_due(f"stored: {sorted(stored)}"):
+            _say(f"Note: using the stored values of {_listed(stored)}; {see}")
+    # Whoever edits an env file may expect its value to count, and so is warned again.
+    if store.overruled and notes.is_due(f"ignored: {[*store.overruled, *_file_versions(project)]}"):
         name = next(iter(store.overruled)) if len(store.overruled) == 1 else "NAME"
         _say(
             f"Warning: the env files here are ignored for {_listed(store.overruled)}, which "
             "`shoal stack env` has changed; to deploy a file's value, add: "
             f"--reset-env {name}"
         )
+
+
+def _file_versions(project: Project) -> Iterator[tuple[str, int]]:
+    """Yield each env file with the time of its last edit. A digest would confirm guessed values."""
+    for sources in project.env_store.sources.values():
+        for source in sources:
+            try:
+                yield source, (project.root / source).stat().st_mtime_ns
+            except OSError:
+                yield source, time.time_ns()
 
 
 def _listed(names: Iterable[str]) -> str:

@@ -8,6 +8,7 @@ import click
 from cli.output import format as fmt
 
 if TYPE_CHECKING:
+    from cli.deploy.shown_notes import ShownNotes
     from cli.project_paths.resolve_mounts import ResolvedPath
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -38,10 +39,15 @@ def path_options(command: F) -> F:
     return _path_option(_keep_files_option(command))
 
 
-def show_mount_decisions(outcomes: Sequence["ResolvedPath"], *, every: bool, quiet: bool) -> None:
+def show_mount_decisions(
+    outcomes: Sequence["ResolvedPath"], notes: "ShownNotes", *, every: bool, quiet: bool
+) -> None:
     """Print what the paths become: `every` one, or those that the user may not expect."""
     for one in outcomes:
-        if not quiet and (every or one.is_news):
-            click.echo(fmt.replace_control_chars(f"{one.path}: {one.text}"))
+        line = f"{one.path}: {one.text}"
+        # Other paths are news by the files that this deployment sends, whatever the last one said.
+        is_news = not quiet and one.is_news and (one.decision.kind != "bind" or notes.add(line))
+        if is_news or (every and not quiet):
+            click.echo(fmt.replace_control_chars(line))
         if one.warning:
             click.echo(fmt.replace_control_chars(f"WARNING: {one.warning}"), err=True)

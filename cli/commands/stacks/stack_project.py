@@ -2,8 +2,7 @@
 
 import contextlib
 import functools
-import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import click
@@ -17,14 +16,13 @@ from cli.deploy import checkout_losses, kept_variables, pipeline, promotion
 from cli.deploy.checkout import Checkout, check_reset_variable, read_alone, read_checkout
 from cli.deploy.remembered_options import GivenOptions
 from cli.deploy.running_deployment import offer_to_wait
+from cli.deploy.shown_notes import ShownNotes
 from cli.deploy.stack_images import pin_stack_images
 from cli.output import format as fmt
 from common.compose import stack_spec
 from common.compose.project import Project
 from common.errors import Invalid
 from common.model.deployment import Loss
-
-_NOTES_MAX = 200  # as many as a deployment stores
 
 
 class ProjectOptions(NamedTuple):
@@ -128,12 +126,16 @@ def load_stack(
                 )
             # Read again, as preparing a stack has added notes to its project.
             return again(options._replace(keep_env=bool(names)), recalls_keep_env=False)
+        notes = ShownNotes(None if is_plan else deployed.history, verbose=verbose)
         if checkout.recalled_flags and not quiet:
-            _note(f"using {' '.join(checkout.recalled_flags)}, as the stack was deployed")
+            flags = " ".join(checkout.recalled_flags)
+            _note_once(notes, f"using {flags}, as the stack was deployed")
         try:
             stack = pipeline.prepare_stack(client, project, deployed, choices)
-        finally:  # a note may have the cause of an error
-            digests = _show_notes(project, None if is_plan else deployed.history, verbose=verbose)
+        except (Invalid, CliError):  # a note may have the cause, even one that is not new
+            _show_notes(project, ShownNotes(None, verbose=verbose))
+            raise
+        _show_notes(project, notes)
         for variable in options.reset_env:
             check_reset_variable(checkout, variable)
         built = stack.builds if source is None else {}
@@ -142,13 +144,15 @@ def load_stack(
             losses = checkout_losses.find_losses(checkout, stack.spec, built)
         doubts = checkout_losses.find_doubts(checkout, options.given, stack.spec, built, losses)
         fmt.show_warnings({"Warnings": list(checkout_losses.dropped_file_warnings(checkout))})
-        for note in checkout_losses.shell_notes(checkout):
+        for note in checkout_losses.shell_over_file_notes(checkout):
             _note(note)
-    stack_env_checks.report_stored_values(project, quiet=quiet and not is_plan)
+        for note in checkout_losses.shell_only_notes(checkout):
+            _note_once(notes, note)
+    stack_env_checks.report_stored_values(project, notes, quiet=quiet and not is_plan)
     if not quiet:
         for line in stack.lines:
             click.echo(fmt.replace_control_chars(line))
-    show_mount_decisions(stack.paths, every=is_plan or verbose, quiet=quiet)
+    show_mount_decisions(stack.paths, notes, every=is_plan or verbose, quiet=quiet)
     if source is None:
         images = pin_stack_images(
             client, stack.pulled, deployed, options.resolve_image, stack.pull_policies
@@ -164,11 +168,11 @@ def load_stack(
         stack = stack._replace(builds=builds)
     fmt.show_warnings({"Warnings": images.warnings})
     for note in images.notes:
-        _note(note)
+        _note_once(notes, note)
     request = {"Stack": stack.spec, "Prune": not checkout.options.keeps_other_services}
     if options.overwrite_env and deployed.checks_losses:
         request["OverwriteEnv"] = True
-    return LoadedStack(checkout, stack, request, losses, doubts, digests, source)
+    return LoadedStack(checkout, stack, request, losses, doubts, notes.digests, source)
 
 
 def render_files(name: str | None, given: GivenOptions, *, verbose: bool) -> str:
@@ -186,7 +190,7 @@ def render_files(name: str | None, given: GivenOptions, *, verbose: bool) -> str
     if project.root != project.directory and relative.tree != project.tree:
         why = f"relative paths start at {project.root}; deploy this text from there"
         project.problems.add_note((), why)
-    _show_notes(project, None, verbose=verbose)
+    _show_notes(project, ShownNotes(None, verbose=verbose))
     return stack_spec.render_yaml(relative, profiles, renamed=True)
 
 
@@ -202,18 +206,22 @@ def _note(text: str) -> None:
     click.echo(f"Note: {fmt.replace_control_chars(text)}", err=True)
 
 
-def _show_notes(project: Project, earlier: Mapping[str, Any] | None, *, verbose: bool) -> list[str]:
-    """Print the notes that are new and may need action. Return digests for the next deployment."""
-    digests = {
-        note: f"{zlib.crc32(note.encode(errors='replace')):08x}"
+def _note_once(notes: ShownNotes, text: str) -> None:
+    if notes.is_due(text):
+        _note(text)
+
+
+def _show_notes(project: Project, notes: ShownNotes) -> None:
+    """Print the notes of the compose files that are new and may need action."""
+    shown = [
+        note
         for note in project.notes
         if note not in project.problems.details
-    }
-    seen = earlier["Deployments"][0]["Notes"] if earlier and earlier["Deployments"] else []
-    urgent = project.problems.urgent
-    shown = [note for note, digest in digests.items() if digest not in seen or note in urgent]
-    if verbose and (hidden := len(project.notes) - len(shown)):
+        if notes.add(note) or note in project.problems.urgent
+    ]
+    if notes.verbose and (hidden := len(project.notes) - len(shown)):
         shown = [*project.notes, f"{fmt.pluralize(hidden, 'note')} shown only with --verbose"]
-    for note in filter(None, (project.override_note, *shown)):
+    if project.override_note:
+        _note_once(notes, project.override_note)
+    for note in shown:
         click.echo(f"Note: {note}", err=True)
-    return list(digests.values())[:_NOTES_MAX]

@@ -67,7 +67,8 @@ NOISE = {
 }
 # Whether a command prints these lines depends on the moment at which it looks.
 PROGRESS = re.compile(
-    r"\d+ of \d+ (?!.*(converged|job done|failed))|^waiting for |^The \w+ is live after"
+    r"\d+ of \d+ (?!.*(job done|failed))|^waiting for |^The \w+ is live after"
+    r"|^Waiting for the routes|^Still waiting after|: still building after"
 )
 
 

@@ -39,6 +39,29 @@ services:
     deploy:
       update_config: {{monitor: 1s{order}}}
 """
+APP = """
+x-app: &app
+  build: app
+  depends_on: {{migrate: {{condition: service_completed_successfully}}}}
+  stop_grace_period: 1s
+services:
+  web:
+    <<: *app
+    deploy: {{labels: {{shoal.route: "app.test:80"}}}}
+  worker:
+    <<: *app
+    command: [sleep, 1d]
+  migrate:
+    build: app
+    command: ["true"]
+    depends_on: [db]
+  db:
+    image: greedy:1
+    volumes: ["data:/data"]
+    deploy: {{labels: {{shoal.stateful: "on"}}}}
+volumes:
+  data:
+"""
 START_FIRST = ", order: start-first"
 
 
@@ -96,3 +119,14 @@ def test_a_long_job_is_named_while_the_command_waits_for_it(cluster, deploy):
     )
     output = deploy("jobs", JOBS, 3, "--timeout=1s", code=1)
     assert f"jobs_app: 0 of 1 tasks running: {reason}\n" in output
+
+
+def test_an_ordinary_release_prints_at_most_six_lines(cluster, deploy):
+    (sources := cluster.directory / "app").mkdir()
+    (sources / "Dockerfile").write_text("FROM greedy:1\nCOPY code /code\n")
+    for release in (1, 2):
+        (sources / "code").write_text(str(release))
+        output = deploy("app", APP, release)
+    assert len(output.splitlines()) <= 6
+    useful = "built in", "~ update services", "job done", "answers", "Deployment 2 of app runs."
+    assert [text for text in useful if text not in output] == []

@@ -60,18 +60,25 @@ class Judge:
         self.is_healthy = False  # the last deployment has succeeded
         self._layouts = [layout]  # of the last good deployment, and the failed ones since
         self._has_git = False  # a checkout with git has deployed
+        # What deployments have named, and need not repeat
+        self._named_values: set[tuple[str, str | None]] = set()
+        self._named_from_shell: set[str] = set()
 
     def deployed(self, checkout: Checkout, command: Command, outcome: Outcome) -> None:
         files = checkout.files()
         self._has_git |= checkout.has_git
+        command.named_before = frozenset(self._named_values)
+        offered = variables.offered_values(checkout).items()
+        self._named_values |= {(name, text) for name, text in offered if command.mentions(name)}
+        lines = [line for line in command.output.splitlines() if "shell" in line]
+        self._named_from_shell |= {name for name in command.shell if name in "\n".join(lines)}
         last = outcome.deployments[-1] if outcome.deployments else None
         if last is not None and last.rollback_to:
             self._went_back_by_itself(command, outcome, files)
             return
         values = variables.check_deployment(self.current.values, outcome.stored, checkout, command)
         for name in command.shell:
-            lines = command.output.splitlines()
-            if self.releases and not any(name in line and "shell" in line for line in lines):
+            if self.releases and name not in self._named_from_shell:
                 raise Broken("a value from the shell is not named", name)
         origins = stops.origins_after(self.current.origins, outcome.after, checkout)
         release = Release(checkout.layout, files, values, command.shell, origins=origins)

@@ -48,7 +48,7 @@ def leader(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(Client, "call", made.call)
     monkeypatch.setattr("cli.client.registry_auth.registry_auth_header", lambda _: {})
-    monkeypatch.setattr("cli.commands.stacks.stack_deploy.follow_deployment", lambda *_: None)
+    monkeypatch.setattr("cli.commands.stacks.stack_deploy.follow_deployment", lambda *_, **__: None)
     monkeypatch.setattr(
         "cli.commands.stacks.stack_builds.build_stack_images",
         lambda *_, **__: made.steps.append("build"),

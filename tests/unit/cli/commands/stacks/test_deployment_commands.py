@@ -16,6 +16,7 @@ from cli.waiting.stack_progress import ProgressDisplay, ProgressLine
 PATH = "/shoal/stacks/s/deployments"
 IMAGE = "Image: s_web@sha256:aaaaaaaaaaaa → s_web@sha256:bbbbbbbbbbbb"
 PART = {"Kind": "service", "Action": "update", "Name": "s_web", "Changed": [IMAGE]}
+CREATED = PART | {"Action": "create", "Changed": []}
 
 
 def deployment(state, number=4, **more):
@@ -39,7 +40,7 @@ def deploy(tmp_path, monkeypatch):
     clock = SimpleNamespace(monotonic=itertools.count().__next__)
     monkeypatch.setattr("cli.waiting.deployment.time", clock)
 
-    def run(*answers, earlier="succeeded", flags=(), objects=None):
+    def run(*answers, earlier="succeeded", flags=(), objects=None, parts=(PART,)):
         left, posted = list(answers), []
 
         def call(_, method, path, body=None, query=None, **__):
@@ -50,7 +51,7 @@ def deploy(tmp_path, monkeypatch):
             if query and query.get("dryRun"):
                 return {}
             posted.append(body)
-            return {"Deployment": next_answer(), "Parts": [PART]}
+            return {"Deployment": next_answer(), "Parts": list(parts)}
 
         def open_stream(*_, **__):
             answer = next_answer()
@@ -78,7 +79,6 @@ def test_a_change_of_leader_neither_repeats_nor_fails_a_deployment(deploy):
     assert said.exit_code == 0
     assert said.stdout.splitlines() == [
         "~ update service s_web (Image)",
-        "s_web: converged",
         "Deployment 4 of s runs.",
     ]
     assert posted[0] == posted[1]
@@ -148,14 +148,14 @@ def test_no_rollback_is_advised_after_the_automatic_one_has_failed(deploy):
 )
 def test_a_pipe_gets_each_cause_once(deploy, fields, count):
     waiting = with_web("running", **fields)
-    said, _ = deploy(waiting, [waiting, waiting, deployment("succeeded")])
+    said, _ = deploy(waiting, [waiting, waiting, deployment("failed")])
     assert said.stdout.count(fields["Status"]) == count
 
 
 @pytest.mark.parametrize(("seconds", "count"), [(2, 0), (9, 1)])
 def test_a_long_wait_for_the_routes_is_named_once(deploy, seconds, count):
     ready = deployment("succeeded", State="running")
-    said, _ = deploy(ready, [*[ready] * seconds, deployment("succeeded")])
+    said, _ = deploy(ready, [*[ready] * seconds, deployment("succeeded")], parts=[CREATED])
     assert said.stdout.count("Waiting for the routes") == count
 
 
@@ -192,7 +192,42 @@ def test_a_release_is_announced_once_when_all_its_services_are_live(deploy):
     live = web | {"IsLive": True}
     partly, whole = (deployment("running", Services=[live, one]) for one in (web, live))
     assert " is live" not in deploy(partly, [partly, deployment("failed")])[0].output
-    assert deploy(partly, whole, whole, deployment("succeeded"))[0].output.count(" is live") == 1
+    said, _ = deploy(partly, whole, whole, deployment("succeeded"), flags=["--verbose"])
+    assert said.output.count(" is live") == 1
+
+
+def test_a_release_that_succeeds_prints_its_changes_and_its_migration(deploy):
+    done = deployment("succeeded")
+    job = done["Services"][0] | {"Name": "s_migrate", "Status": "job done", "IsOneTime": True}
+    done["Services"].append(job)
+    other = PART | {"Name": "s_db", "Keys": ["user"]}
+    parts = [PART, other, PART | {"Name": "s_migrate"}]
+    waiting = with_web("running", Status="it waits", HasCause=True, IsLive=True)
+    assert deploy(waiting, [waiting, done], parts=parts)[0].output.splitlines() == [
+        "~ update services s_web, s_migrate (Image)",
+        "~ update service s_db (user)",
+        "s_migrate: job done",
+        "Deployment 4 of s runs.",
+    ]
+    for more in ({"parts": parts, "flags": ["--verbose"]}, {"parts": [CREATED]}):
+        assert "s_web: it waits\n" in deploy(waiting, [waiting, done], **more)[0].output
+
+
+def test_a_slow_release_says_each_minute_what_it_waits_for(deploy):
+    waiting = with_web("running", Status="it waits", HasCause=True)
+    said, _ = deploy(waiting, [*[waiting] * 130, deployment("succeeded")])
+    assert said.output.splitlines()[1:] == [
+        "s_web: it waits",
+        "Still waiting after 60 s: s_web (it waits)",
+        "Still waiting after 120 s: s_web (it waits)",
+        "s_web: converged",
+        "Deployment 4 of s runs.",
+    ]
+
+
+def test_a_timeout_prints_the_progress_that_was_held_back(deploy):
+    waiting = with_web("running", Status="it waits", HasCause=True)
+    assert "s_web: it waits\n" in deploy(waiting, [waiting] * 9, flags=["--timeout=5s"])[0].stdout
 
 
 def test_a_failed_route_shows_the_log_of_the_release_and_not_of_its_rollback(deploy, monkeypatch):

@@ -1,6 +1,7 @@
 """Tests the builds of a stack with a stand-in for the daemon."""
 
 import copy
+import queue
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,6 +11,7 @@ import pytest
 
 from cli.client.errors import ApiError, CliError
 from cli.commands.stacks import stack_builds
+from cli.waiting.build_log import BuildLog
 from common.compose import project, stack_spec
 
 USUAL = """
@@ -181,3 +183,14 @@ def test_an_image_that_expires_during_a_later_build_stops_the_deployment(daemon:
     daemon.lost = {f"shoal.invalid/s_web@sha256:{1:064}"}
     with pytest.raises(CliError, match=r"s_web: no node has .*; the stack was not changed"):
         daemon.deploy()
+
+
+def test_a_pipe_hears_of_a_step_that_prints_nothing(monkeypatch):
+    lines = queue.Queue()
+    monkeypatch.setattr("cli.waiting.build_log.REMINDER_S", 0.01)
+    monkeypatch.setattr("click.echo", lines.put)
+    with BuildLog("s_web", verbose=False, quiet=False) as log:
+        log.follow(iter([{"stream": "Step 2/3 : RUN make\n"}]), list)
+        while not (line := lines.get(timeout=60)).endswith("[2/3] RUN make"):
+            pass
+    assert line.startswith("s_web: still building after ")

@@ -83,7 +83,6 @@ def test_deploy_shows_the_changes_and_waits_for_the_services(
     assert said.stdout.splitlines() == [
         "~ update service s_web (Image)",
         "- remove secret s_key",
-        "s_web: converged",
         "Deployment 1 of s runs.",
     ]
     assert said.stderr.startswith("Note: variable V is not set")

@@ -154,3 +154,33 @@ def test_a_long_list_of_changed_variables_is_cut(team):
         write(team, {"environment": {f"V{number:02}": str(value) for number in range(30)}})
         said = team.run("stack deploy s")
     assert "V09 and 20 more" in " ".join(said.split())
+
+
+@pytest.mark.parametrize("is_changed", [True, False])
+def test_a_note_that_needs_no_action_is_not_repeated(team, is_changed):
+    def deploy(release, *flags):
+        web = {"environment": ["A=$STORED", "B=$TAG", f"C={release if is_changed else 0}"]}
+        write(team, web)
+        return team.run("stack deploy s", *flags, env={"TAG": "1"})
+
+    team.enter("ann", {"prod.env": "STORED=1"})
+    assert "TAG is from your shell" in deploy(1, "--env-file", "prod.env")
+    team.enter("ann", {"prod.env": "", "compose.override.yaml": "{}"})
+    notes = "using --env-file prod.env", "stored values of STORED", "override.yaml is not read"
+    said = deploy(2)
+    assert [note for note in notes if note not in said] == []
+    assert "Note" not in deploy(3)
+    said = deploy(4, "--verbose")
+    assert [note for note in (*notes, "TAG is from your shell") if note not in said] == []
+
+
+def test_an_ignored_value_is_named_once_for_each_edit_of_its_file(team):
+    write(team, {"environment": ["TITLE"]}, {".env": "TITLE=old"})
+    team.run("stack deploy s")
+    team.run("stack env set s TITLE=set")
+    assert "ignored for TITLE" in team.run("stack deploy s")
+    assert "ignored for TITLE" not in team.run("stack deploy s")
+    assert "ignored for TITLE" in team.run("stack plan s")
+    assert "stack env" in team.run("stack inspect s")
+    team.enter("ann", {".env": "TITLE=new"})
+    assert "ignored for TITLE" in team.run("stack deploy s")

@@ -230,7 +230,7 @@ def test_keep_env_overrules_env_file(team):
     release(team, "1", flags="--env-file prod.env")
     assert "add: --keep-env" in team.run("stack deploy --env-file .env", fails=True)
     assert "Nothing differs" in team.run("stack deploy --env-file .env --keep-env")
-    assert "using --env-file prod.env" in team.run("stack deploy")
+    assert "using --env-file prod.env" in team.run("stack deploy --verbose")
 
 
 def test_a_renamed_env_file_does_not_drop_a_value_of_env_set(team):
