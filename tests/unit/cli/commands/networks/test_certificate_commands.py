@@ -84,7 +84,7 @@ def test_a_quiet_deployment_warns_if_visitors_cannot_open_the_site(monkeypatch, 
     one = {"Host": "app.test", "Trouble": {"Reason": "it loops", "Remedy": "mend it"}}
     client = SimpleNamespace(get=lambda path, visit: [one] * (visit == "shop"))
     started = {"Deployment": {"State": "running", "Number": 1}, "Parts": []}
-    monkeypatch.setattr(stack_deployments, "_wait", lambda *_: {"State": "succeeded"})
+    monkeypatch.setattr(stack_deployments, "_wait", lambda *_, **__: {"State": "succeeded"})
     how = SimpleNamespace(is_quiet=True, detach=False, as_json=False)
     stack_deployments.follow_deployment(client, "shop", started, how)
     warning = "WARNING: visitors cannot open https://app.test: it loops; mend it\n"

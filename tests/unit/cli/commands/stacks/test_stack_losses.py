@@ -268,9 +268,9 @@ def test_options_that_are_left_out_come_from_the_stack(team, checkout):
     team.run(f"stack deploy {ALL_FLAGS}")
     team.enter("bob", OPTIONS)
     team.enter(checkout, {})
-    for _ in range(2):
+    for is_new in (True, False):
         said = team.run("stack deploy s")
-        assert f"using {ALL_FLAGS}, as" in said
+        assert (f"using {ALL_FLAGS}, as" in said) is is_new
         assert "Nothing differs" in said
     assert team.env == {"KEY": "live"}
 
