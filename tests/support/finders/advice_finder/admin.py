@@ -17,7 +17,7 @@ from tests.support.finders.advice_finder.site import Site
 from tests.support.finders.release_finder.facts import Command
 
 STEPS_MAX = 3
-_BETWEEN_LOOKS_S = 4
+_BETWEEN_LOOKS_S = 5
 _EFFECT_S = 30  # advice that is still there so long after it was followed is followed again
 _HELPLESS_S = 75  # a trouble may last so long without advice
 _PLACEHOLDERS = {"IMAGE": stack.IMAGE, "NODE": "m2"}

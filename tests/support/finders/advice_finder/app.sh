@@ -13,14 +13,15 @@ database() {
 }
 
 worker() {
-    [ "$FAULT" = low-limit ] && { ONCE=1 eat-memory 20 || exit 137; }
+    [ "$FAULT" = low-limit ] && { ONCE=1 eat-memory 16 || exit 137; }
     while :; do
-        jobs=$(timeout 20 wget -q -O - "http://$DB:8000/?work=$RELEASE") || fail "no database"
+        jobs=$(timeout 20 wget -q -O - "http://$DB:8000/?work=$RELEASE") ||
+            { [ "$FRAGILE" ] && fail "no database"; }
         case $jobs:$FAULT:$FONT in
         *report*:late-crash:* | *report*:*:late-variable) fail "cannot make the report" ;;
         *:worker-crash:* | *:variable) fail "cannot start" ;;
         esac
-        sleep 2
+        sleep 3
     done
 }
 

@@ -10,6 +10,7 @@ TRAITS = {
     "second": "a good second release has come before the troubles",
     "unattended": "nobody reads the error of a failed command, so the admin begins with `why`",
     "rollback-on-failure": "releases and variables are deployed with that flag",
+    "fragile": "the worker exits when it finds no database",
     "web-safe": "web and its volumes are not on the machine that gets the trouble",
     "db-safe": "nor are the database and the worker",
 }
@@ -48,15 +49,15 @@ SEEDS_PER_LAB = 20
 # What consecutive labs have, since a lab costs more than its stacks
 _LABS = (
     "",
-    "backup dead",
     "off",
-    "reboot",
     "dead",
     "",
-    "backup cut",
+    "reboot",
+    "backup dead",
     "full-disk",
     "drained",
-    "backup dead",
+    "cut",
+    "",
 )
 
 
@@ -98,7 +99,7 @@ def draw(seed: int) -> Case:
     dice = random.Random(seed)
     shared = _LABS[seed // SEEDS_PER_LAB % len(_LABS)]
     shares = {"cache": 0.4, "preview": 0.25, "second": 0.4, "unattended": 0.5}
-    shares["rollback-on-failure"] = 0.2
+    shares |= {"rollback-on-failure": 0.2, "fragile": 0.2}
     words = [trait for trait, share in shares.items() if dice.random() < share]
     if shared:
         words.append(dice.choice(("", "", "web-safe", "db-safe")))

@@ -33,6 +33,8 @@ def compose_file(case: Case, stack: str, release: int, fault: str = "") -> str:
     web["deploy"]["labels"]["shoal.route"] = f"{stack}.test:8000"
     worker = _service("worker", is_safe=case.has("db-safe"))
     worker |= {"environment": variables | {"FONT": "${FONT:-sans}"}, "depends_on": ["db"]}
+    if case.has("fragile") or {"db-pause", "db-crashes"}.intersection(case.troubles):
+        worker["environment"]["FRAGILE"] = "yes"
     volumes: dict[str, Any] = {"data": {}, "uploads": {}}
     if case.has("cache"):
         web["volumes"].append("cache:/cache")
@@ -54,7 +56,7 @@ def _service(program: str, *, is_safe: bool) -> dict[str, Any]:
     deploy = {
         "labels": {"shoal.loss_grace": "1s", "shoal.rebalance": "off"},
         "placement": {"constraints": [f"node.labels.{SAFE if is_safe else EXPOSED}==yes"]},
-        "restart_policy": {"delay": "3s"},
+        "restart_policy": {"delay": "4s"},
         "update_config": {"monitor": "2s"},
     }
     return {"image": IMAGE, "command": [program], "deploy": deploy}

@@ -26,7 +26,8 @@ def cause(site: Site, trouble: str) -> str:
         return command.output
     if trouble.startswith("late-"):
         site.send("row=report")
-    _wait_for_crashes(site, "worker", 1)
+    # Or the trouble of a machine would come before anybody could know of this one.
+    _wait_for_crashes(site, "worker", 3)
     return ""
 
 
