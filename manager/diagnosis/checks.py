@@ -4,12 +4,15 @@ import dataclasses
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from common.cpu_offload import run_cpu_bound
+from common.model.caller_context import non_admin_caller
 from common.model.extension_labels import ROUTE, STACK
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task
 from common.protocol.problem import Problem
+from common.reason_codes import Reason
 from manager.api.diagnosis_subject import Subject
+from manager.diagnosis import role_advice
 from manager.diagnosis.alert_problems import alert_delivery_problems
 from manager.diagnosis.backup_problems import backup_problems, backups_needed_by
 from manager.diagnosis.certificate_problems import (
@@ -81,7 +84,7 @@ _SYMPTOM_CHECKS = (traffic_problems, slowness_problems)
 def run_checks(
     snapshot: ClusterSnapshot, cached: Mapping[Check, Iterable[Problem]] | None = None
 ) -> list[Problem]:
-    """Return shortages, other errors, and then warnings, each in the order of `CHECKS`.
+    """Return absent volumes, shortages, other errors and warnings, each in the order of `CHECKS`.
 
     `cached` has the results of checks that the caller keeps up to date, with their task errors.
     """
@@ -102,7 +105,20 @@ def run_checks(
         )
         found += problems
     found.sort(key=lambda problem: problem.severity)
-    return put_shortages_first(view, found, snapshot.now)
+    found = _put_absent_homes_first(put_shortages_first(view, found, snapshot.now))
+    if caller := non_admin_caller():
+        return [role_advice.for_caller(problem, caller) for problem in found]
+    return found
+
+
+def _put_absent_homes_first(problems: list[Problem]) -> list[Problem]:
+    """Until a volume is back, an update or a rollback of its stack would only wait, and fail."""
+    waiting = [p for p in problems if p.severity == "error" and p.reason_code == Reason.VOLUME_HOME]
+    if not waiting:
+        return problems
+    causes = [p for p in problems if p.severity == "error" and p.kind in ("cluster", "node")]
+    first = {id(problem) for problem in (*causes, *waiting)}
+    return [*causes, *waiting, *(problem for problem in problems if id(problem) not in first)]
 
 
 async def diagnose(

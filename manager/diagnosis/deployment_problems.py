@@ -17,6 +17,7 @@ from common.protocol.problem import Problem
 from common.readiness_verdict import VerdictState
 from common.reason_codes import Reason
 from manager.deployments import contents, file_conflicts, history
+from manager.diagnosis import ways_back
 from manager.diagnosis.advice import REASONS_MAX, format_names
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.queries.stacks import stack_objects
@@ -81,7 +82,7 @@ def _problems(view: View, deployments: Sequence[Deployment], now: dt.datetime) -
         "stack", "deploy", latest.stack
     )
     is_undone = latest.state == FAILED and _has_undone_itself(view, latest)
-    back = [] if is_undone else _ways_back(deployments)
+    back = [] if is_undone else ways_back.of_stack(deployments)
     reasons = [latest.error or format_names(left), held and f"not deployed: {format_names(held)}"]
     state = {RUNNING: "has not ended", FAILED: "has failed"}.get(latest.state, "was overtaken")
     if is_undone:
@@ -182,22 +183,9 @@ def _bad_release(
         text=f"{name} {what}",
         since=since,
         reasons=tuple(reasons),
-        remedy=next(iter(_ways_back(deployments)), again),
+        remedy=next(iter(ways_back.of_stack(deployments)), again),
         reason_code=Reason.BAD_RELEASE.value,
     )
-
-
-def _ways_back(deployments: Sequence[Deployment]) -> list[Remedy]:
-    """Return the rollback, if there is one. It names its target if it skips a suspected release."""
-    target = history.last_successful(deployments)
-    good = history.last_unsuspected(deployments)
-    if target is None or good is None:
-        return []
-    way = f"go back to deployment {good.number}"
-    if good is target:
-        return [f"{way}: " + command("stack", "rollback", good.stack)]
-    rollback = command("stack", "rollback", "--to", good.number, good.stack)
-    return [f"{way}, because {target.number} has failed after its release, too: " + rollback]
 
 
 def file_conflict_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:

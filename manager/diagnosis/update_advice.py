@@ -6,12 +6,12 @@ Drains that wait for a group are explained here, too.
 from collections.abc import Iterator, Sequence
 
 from common.model.node import Node
-from common.model.remedy import Words, command
+from common.model.remedy import Words
 from common.model.service import Service
 from common.model.task import Task
 from common.protocol.problem import Problem
 from common.reason_codes import GROUP_WAITS, Reason
-from manager.diagnosis import failure_advice, task_advice
+from manager.diagnosis import failure_advice, task_advice, ways_back
 from manager.diagnosis.advice import Advice, service_update_command
 from manager.diagnosis.placement_analyzer import PlacementAnalyzer
 from manager.orchestrator import dependencies, tight_updates
@@ -44,7 +44,10 @@ def explain_paused_update(
         reasons += tuple(text for text in found.reasons if not text.startswith(quoted))
         ways = found.ways
     again = "if the cause is gone, try again: " + service_update_command(service, "--force")
-    return Advice(reasons, (*ways, again, *_rollback_remedies(service)))
+    back = ways_back.of_update(view, service)
+    if any(task.status.is_up for task in new) and not failed:
+        return Advice(reasons, (*ways, again, *back))
+    return Advice(reasons, (*ways, *back, again))  # nothing shows that another try would work
 
 
 def explain_stuck_update(
@@ -60,9 +63,9 @@ def explain_stuck_update(
         found = Advice((waits, *found.reasons), found.ways, found.passes)
     else:
         return None
-    return (
-        None if found.passes else Advice(found.reasons, (*found.ways, *_rollback_remedies(service)))
-    )
+    if found.passes:
+        return None
+    return Advice(found.reasons, (*found.ways, *ways_back.of_update(survey.view, service)))
 
 
 def group_wait_problems(view: View, service: Service, tasks: Sequence[Task]) -> Iterator[Problem]:
@@ -70,7 +73,7 @@ def group_wait_problems(view: View, service: Service, tasks: Sequence[Task]) -> 
     status = service.update_status
     if status is not None and is_in_progress(service) and status.reason in GROUP_WAITS:
         what = "rollback" if status.state == "rollback_started" else "update"
-        ways = (group_majority.ways_out(view, service), *_rollback_remedies(service))
+        ways = (group_majority.ways_out(view, service), *ways_back.of_update(view, service))
         advice = Advice((status.message,), ways, passes=status.reason is Reason.GROUP_TURN)
         yield advice.to_problem(service, f"its {what} waits", status.started_at)
     for task, _, obstacle in group_majority.held_by_drain(view, tasks):
@@ -78,16 +81,6 @@ def group_wait_problems(view: View, service: Service, tasks: Sequence[Task]) -> 
         reasons = (f"the drain {obstacle.text}",)
         remedy = group_majority.ways_out(view, service)
         yield Problem.for_service(service, text, remedy, reasons, "warning")
-
-
-def _rollback_remedies(service: Service) -> tuple[Words, ...]:
-    """Return the way back, if there is one. That of a rollback would lead to the failed spec."""
-    status = service.update_status
-    if service.previous_spec is None or status is None or status.rebalancing:
-        return ()
-    if status.state not in ("updating", "paused"):
-        return ()
-    return ("go back: " + command("service", "rollback", service.spec.name),)
 
 
 def _place(view: View, task: Task) -> str:

@@ -2,6 +2,8 @@
 
 import contextlib
 
+from msgspec.structs import replace
+
 from common.errors import Conflict
 from common.model import extension_labels
 from common.model.caller_context import non_admin_caller
@@ -90,7 +92,8 @@ def check_waiting_task(view: View, service: Service, task: Task) -> Problem | No
         # If the home lacks something else, `placement_advice.py` finds that.
         return _taken_by_replica(view, service, task, known[0])
     if known:
-        return Problem.for_service(service, text, _reach_home(view, service, known))
+        problem = Problem.for_service(service, text, _reach_home(view, service, known))
+        return replace(problem, reason_code=Reason.VOLUME_HOME.value)
     return _pinned_by_constraints(view, service, task)
 
 

@@ -57,3 +57,11 @@ async def test_a_port_that_is_not_needed_is_removed(cluster):
     await cluster.run(f"{WEB} -p 8080:80 web:1", "service update --publish-rm 80 web")
     [web] = cluster.store.view().find(Service, name="web")
     assert not web.endpoint.ports
+
+
+async def test_an_absent_volume_comes_before_what_no_update_can_end_without_it(cluster):
+    data = "--constraint node.hostname==m3 --mount type=volume,source=data,target=/data"
+    steps = [fails("task: non-zero exit (1)", image("app")), "service create --name app app:1"]
+    await cause(cluster, [*steps, f"{WEB} {data} web:1"])
+    await cluster.power("m3", on=False)
+    assert [problem["Name"] for problem in await cluster.problems()] == ["m3", "web", "app"]
