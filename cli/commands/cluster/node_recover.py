@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError
+from cli.client.errors import ApiError, CliError, ServicesNotReady
 from cli.commands.volumes.volume_moves import machine_is_off_option, old_home_query, old_host_option
 from cli.deploy.consent import has_terminal
 from cli.machines import old_machine
@@ -21,6 +21,7 @@ from cli.waiting.volume_move import VolumeMoveWatcher
 from common.model.extension_labels import STACK
 
 WAIT_S = 300.0  # for the other services, once the restored ones run
+_PAUSED = ("paused", "rollback_paused")
 
 
 class _Flags(NamedTuple):
@@ -111,11 +112,16 @@ def recover(
     _show_dns_advice(client, home)  # first, so that the change spreads during the restore
     followed = min(restored, key=lambda volume: bool(volume.get("IsEmptied")))
     watcher = VolumeMoveWatcher(client, followed["Name"], "restore", title=f"{name}'s volumes")
-    watcher.start("POST", f"/shoal/nodes/{home['NodeID']}/recover", query, detach=False)
+    broken = _broken_before(client, _services(restored))
+    try:
+        watcher.start("POST", f"/shoal/nodes/{home['NodeID']}/recover", query, detach=False)
+    except ServicesNotReady:
+        if not broken or _still_wait(client, home, restored):
+            raise
     left = [volume for volume in home["Volumes"] if not volume["To"]]
     needed = [volume for volume in left if not volume.get("Group")]
     short = _services(left)
-    _wait_for_stacks(client, _services(restored), skipped=short, waiting=_services(needed))
+    _wait_for_stacks(client, _services(restored), skipped=short | broken, waiting=_services(needed))
     if needed:
         names = fmt.truncated_list([volume["Name"] for volume in needed])
         done = {volume["Name"] for volume in restored}
@@ -124,7 +130,46 @@ def recover(
         way = _way_on(home, given) or "; see: shoal why"
         raise CliError(f"services still wait for {names}{way}")
     but = f", except for members of {fmt.truncated_list(sorted(short))}" if short else ""
-    click.echo(f"The services of {name} run again{but}.")
+    if not broken:
+        click.echo(f"The services of {name} run again{but}.")
+        return
+    click.echo(f"The volumes of {name} are restored{but}.")
+    click.echo(
+        f"Warning: not checked, because an update had failed before: "
+        f"{fmt.truncated_list(sorted(broken))}; see: shoal why",
+        err=True,
+    )
+
+
+def _broken_before(client: Client, restored: Collection[str]) -> set[str]:
+    """Return the services in and beside `restored` that have a problem which no restore ends."""
+    services = client.get("/services")
+    stack_of = {one["Spec"]["Name"]: _stack_of(one["Spec"]) for one in services}
+    stacks = {stack_of.get(name) for name in restored} - {None}
+    failed = {
+        problem["Name"]
+        for problem in (client.get("/shoal/problems") if stacks else ())
+        if (problem["Kind"], problem["Severity"]) == ("stack", "error")
+    }
+    broken = {name for name, stack in stack_of.items() if stack in stacks & failed}
+    for service in services:
+        name = service["Spec"]["Name"]
+        state = (service.get("UpdateStatus") or {}).get("State")
+        # The update of a restored service may only have waited for its volume.
+        is_stuck = state in _PAUSED or (state == "updating" and name not in restored)
+        if is_stuck and (name in restored or stack_of[name] in stacks):
+            broken.add(name)
+    return broken
+
+
+def _still_wait(client: Client, home: Home, restored: Iterable[Mapping[str, Any]]) -> bool:
+    waiting = {volume["Name"] for volume in _fetch_plan(client, home["NodeID"], {})["Volumes"]}
+    return any(volume["Name"] in waiting for volume in restored)
+
+
+def _stack_of(spec: Mapping[str, Any]) -> str | None:
+    labels: Mapping[str, str] = spec.get("Labels") or {}
+    return labels.get(STACK)
 
 
 def _services(volumes: Iterable[Mapping[str, Any]]) -> set[str]:
@@ -194,14 +239,15 @@ def _wait_for_stacks(
     A stack with a service in `waiting` cannot become ready.
     """
     specs = [service["Spec"] for service in client.get("/services")]
-    stack_of = {spec["Name"]: (spec.get("Labels") or {}).get(STACK) for spec in specs}
+    stack_of = {spec["Name"]: _stack_of(spec) for spec in specs}
     stacks = {stack_of.get(name) for name in restored} - {None}
     stacks -= {stack_of.get(name) for name in waiting}
+    alone = {name for name in restored if stack_of.get(name) is None}
     names = [
         spec["Name"]
         for spec in specs
-        if stack_of[spec["Name"]] in stacks and spec["Mode"].keys() & {"Replicated", "Global"}
-        if spec["Name"] not in skipped
+        if stack_of[spec["Name"]] in stacks or spec["Name"] in alone
+        if spec["Mode"].keys() & {"Replicated", "Global"} and spec["Name"] not in skipped
     ]
     if names:
         raise_unless_ready(client, wait_deployed(client, names, timeout_s=WAIT_S, quiet=False))

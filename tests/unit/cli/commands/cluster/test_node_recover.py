@@ -11,6 +11,7 @@ from cli.client.client import Client
 from cli.client.errors import ApiError, CliError, NoResponse
 from cli.commands.cluster import node_recover
 from cli.machines import old_machine
+from common.model.extension_labels import STACK
 
 MANAGER, OLD = "ssh://ann@m1:22", "ssh://ann@192.0.2.2:22"
 DATA = {"Name": "data", "Services": ["db"], "BackupAt": "2020-01-01T00:00:00Z", "To": "m3"}
@@ -33,6 +34,7 @@ class Machines:
         self.home |= {"IsReached": False, "HasLeft": False, "Volumes": [DATA | {"Obstacle": ""}]}
         self.host_names, self.node_ids = {MANAGER: "m1"}, {MANAGER: "id1"}
         self.changes, self.can_fence = [], True
+        self.services, self.problems, self.end, self.left = [], [], {"IsDone": True}, None
 
     def open(self, host, method, path, query=None, **_):
         if host not in self.node_ids:
@@ -41,14 +43,16 @@ class Machines:
             raise ApiError(404, "page not found")
         if method == "POST":
             self.changes.append((host, query.get("volume") or query["stopped"]))
+            self.home = self.left or self.home
         answer = {
             "info": {"Swarm": {"NodeID": self.node_ids[host]}},
             "silent-homes": [self.home],
-            "recover": self.home if method == "GET" else {"IsDone": True},
+            "recover": self.home if method == "GET" else self.end,
             "restore": {"IsDone": True},
             "fence": {"Stopped": ["db.1"]},
             "routes": [{"Host": "shop.test"}],
-            "services": [],
+            "services": self.services,
+            "problems": self.problems,
         }[path.rpartition("/")[2]]
         return Answer(json.dumps(answer).encode())
 
@@ -164,3 +168,49 @@ def test_one_refusal_names_all_flags_that_a_script_lacks(machines):
 def test_a_name_for_which_nothing_waits_is_reported(machines):
     said = shoal(f"{RECOVER} --machine-is-off --allow-empty lgos")
     assert "--allow-empty lgos: no service waits for it on m2" in said
+
+
+def service(name, stack, update=None):
+    spec = {"Name": name, "Mode": {"Replicated": {}}, "Labels": {STACK: stack}}
+    return {"Spec": spec, "UpdateStatus": {"State": update}}
+
+
+@pytest.fixture
+def awaited(machines, monkeypatch):
+    names = []
+    monkeypatch.setattr(node_recover, "wait_deployed", lambda _, some, **__: names.extend(some))
+    monkeypatch.setattr(node_recover, "raise_unless_ready", lambda *_: None)
+    machines.services = [service("db", "shop"), service("other", "blog", "paused")]
+    return names
+
+
+@pytest.mark.parametrize(
+    ("update", "failed", "expected"),
+    [
+        ("completed", "blog", ["db", "worker"]),
+        ("paused", "", ["db"]),
+        ("updating", "", ["db"]),
+        ("completed", "shop", []),
+    ],
+)
+def test_what_was_broken_before_is_named_and_not_awaited(
+    machines, awaited, update, failed, expected
+):
+    machines.services.append(service("worker", "shop", update))
+    machines.problems = [{"Kind": "stack", "Severity": "error", "Name": failed}]
+    said = shoal(f"{RECOVER} --machine-is-off")
+    assert (awaited, "Error" in said) == (expected, False)
+    assert ("worker; see: shoal why" in said) == ("worker" not in expected)
+
+
+@pytest.mark.parametrize(
+    ("update", "is_restored", "fails"),
+    [("paused", True, False), ("paused", False, True), ("completed", True, True)],
+)
+def test_only_an_earlier_failure_excuses_a_restored_service(
+    machines, awaited, update, is_restored, fails
+):
+    machines.services[0] = service("db", "shop", update)
+    machines.end = {"Error": "db does not run"}
+    machines.left = machines.home | {"Volumes": []} if is_restored else None
+    assert ("Error: db does not run" in shoal(f"{RECOVER} --machine-is-off")) == fails
