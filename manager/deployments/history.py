@@ -133,10 +133,19 @@ def _text(deployment: Deployment) -> str:
 
 
 def before_unsuccessful_variables(history: Sequence[Deployment]) -> Deployment | None:
-    """Return the last good deployment, if only `stack env` has followed, and without success."""
+    """Return the last good deployment, if `stack env` has followed it, and nothing has succeeded.
+
+    A value that was set on a failed release may be a good one, so there is none then.
+    """
+    has_set = False
     for deployment, previous in itertools.pairwise(history):
-        if deployment.state == SUCCEEDED or not sets_variables(deployment, previous):
+        if deployment.state == SUCCEEDED or deployment.rollback_to:
             break
+        if not sets_variables(deployment, previous):
+            if has_set:
+                break
+            continue
+        has_set = True
         if previous.state == SUCCEEDED:
             return previous
     return None

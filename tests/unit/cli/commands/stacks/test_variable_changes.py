@@ -198,6 +198,16 @@ def test_undoing_a_failed_env_set_needs_no_yes(team):
     assert team.env == {"KEY": "new", "LEVEL": "info"}
 
 
+def test_a_failed_release_does_not_make_a_failed_env_set_worth_keeping(team):
+    release(team, "1")
+    team.run("stack env set s LEVEL=crash")
+    fail_last_deployment(team)
+    release(team, "2")
+    fail_last_deployment(team)
+    team.run("stack rollback s")
+    assert team.env["LEVEL"] == "info"
+
+
 def test_undoing_an_env_set_that_has_failed_later_needs_no_yes(team):
     release(team, "1")
     team.run("stack env set s LEVEL=crash")
