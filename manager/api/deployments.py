@@ -67,6 +67,7 @@ from manager.deployments.contents import DeploymentContents
 from manager.deployments.describe import DeploymentInfo, describe_deployment
 from manager.deployments.losses import Proposal
 from manager.deployments.overtaking import overtaken_reason
+from manager.deployments.release_watcher import settle_blame
 from manager.queries import pull_credentials
 from manager.queries.stacks import stack_objects
 from manager.routes import proxy_service
@@ -480,6 +481,8 @@ class Deployments:
         if latest is not None and latest.state == RUNNING:
             why = RolloutFailure(overtaken_reason(earlier, deployment.number, stack))
             _end(tx, latest, OVERTAKEN, why, now)
+        elif latest is not None and not rollback_to:
+            settle_blame(tx, latest, now)
         # The services of this deployment get new versions of secrets and configs with their specs.
         spared = {part.id for part in parts if part.kind == "service"}
         spared |= {step.service_id for step in steps}

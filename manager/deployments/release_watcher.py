@@ -76,18 +76,37 @@ class ReleaseWatcher:
         self._stacks.add(release.stack)  # to find out when the mark ends
 
     def _clear_if_well(self, tx: Tx, release: Deployment, now: dt.datetime) -> None:
-        # matches text: the mark that this loop has stored
-        step = next((step for step in release.steps if step.status == _BLAMED), None)
+        step = _blamed_step(release)
         ends_at = late_failures.blame_end(tx, release, step, now) if step else None
         if step is None or ends_at is None or ends_at > now:
             self._blamed.add(release.stack)
             if ends_at is not None:
                 self._recovers_at[release.stack] = ends_at
             return
-        status = progress.evaluate_deploy_step(tx, step, now, has_ended=True).text
-        cleared = replace(_with_status(release, step, status), state=SUCCEEDED, failed_at=None)
-        tx.put(replace(cleared, error="", failed_task=""))
+        _clear(tx, release, step, now)
         self._stacks.add(release.stack)  # another service may be failing
+
+
+def settle_blame(tx: Tx, release: Deployment, now: dt.datetime) -> None:
+    """Take back the mark of a release that runs well when the next one ends its watch."""
+    step = _blamed_step(release)
+    if step is None:
+        return
+    current = progress.evaluate_deploy_step(tx, step, now, has_ended=True)
+    # A slow crash loop leaves a service unverified.
+    if current.is_ready and current.state is not progress.ProgressState.UNVERIFIED:
+        _clear(tx, release, step, now)
+
+
+def _blamed_step(release: Deployment) -> DeploymentStep | None:
+    # matches text: the mark that this loop has stored
+    return next((step for step in release.steps if step.status == _BLAMED), None)
+
+
+def _clear(tx: Tx, release: Deployment, step: DeploymentStep, now: dt.datetime) -> None:
+    status = progress.evaluate_deploy_step(tx, step, now, has_ended=True).text
+    cleared = replace(_with_status(release, step, status), state=SUCCEEDED, failed_at=None)
+    tx.put(replace(cleared, error="", failed_task=""))
 
 
 def _with_status(release: Deployment, step: DeploymentStep, status: str) -> Deployment:

@@ -14,7 +14,7 @@ from common.model.alert import Consumer, Incident, IncidentKind, Shortage, Short
 from common.model.deployment import Deployment
 from common.model.extension_labels import DEPENDS_ON, STATEFUL
 from common.model.node import Node, NodeState
-from common.model.service import UpdateConfig
+from common.model.service import Service, UpdateConfig
 from common.model.stack import StackSpec
 from common.model.task import RestartPolicy, Task, TaskState
 from common.protocol.usage_history import RouteTraffic
@@ -23,6 +23,7 @@ from manager.alerts.notifications import ErrorTracker, format_message
 from manager.deployments import history
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.deployment_problems import deployment_problems, release_error_problems
+from manager.diagnosis.service_problems import service_problems
 from manager.dispatcher import status_updates
 from manager.routes.listing import all_routes
 from manager.routes.readings import read_routes
@@ -316,6 +317,17 @@ async def test_crashes_after_the_end_mark_the_release_and_alert(site, restart, h
     assert (await site.cluster.roll_back()).rollback_to == 1
 
 
+async def test_a_release_that_runs_well_again_is_cleared_by_the_next_one(site):
+    await site.deploy(1)
+    await site.deploy(2, Program(ends_s=20, times=3))
+    await asyncio.sleep(140)
+    assert (site.states()[0], site.problems()) == ("failed", [])
+    await site.deploy(3, Program(ends_s=30))
+    await asyncio.sleep(200)
+    [problem] = site.problems()
+    assert problem.remedy == "go back to deployment 2: shoal stack rollback s"
+
+
 async def test_a_rollback_skips_a_release_that_failed_later_only_when_it_is_told_to(site):
     digests = [f"sha256:{number:064}" for number in range(3)]
     for number, digest in enumerate(digests):
@@ -602,3 +614,23 @@ async def test_no_rollback_is_advised_after_the_service_has_gone_back_by_itself(
     [problem] = site.problems()
     assert problem.severity == "warning"
     assert problem.remedy.startswith("correct the cause")
+
+
+@pytest.mark.parametrize("is_deployed", [True, False])
+async def test_a_paused_update_is_first_told_to_go_back_as_it_came(site, is_deployed):
+    await site.deploy(1)
+    site.programs["jobs:2"] = Program(ends_s=1)
+    if is_deployed:
+        await site.deploy(2)
+    else:
+        [jobs] = site.cluster.store.view().find(Service, name="s_jobs")
+        await site.cluster.api.services.update(
+            jobs.id,
+            jobs.version.index,
+            replace(jobs.spec, task_template=site.stack(2).services[0].task_template),
+        )
+    await asyncio.sleep(60)
+    found = service_problems(ClusterSnapshot(site.cluster.store.view(), LoopClock().now()))
+    commands = [part.text for part in found[0].remedy_parts if part.command]
+    back = "shoal stack rollback s" if is_deployed else "shoal service rollback s_jobs"
+    assert commands[1:] == [back, "shoal service update --force s_jobs"]
