@@ -22,6 +22,7 @@ SHOWING = (
 )
 _FOR_A_PERSON = re.compile(r"\b[Ss]tart m3\b|repair the network|free (disk )?space|larger disk")
 _IF_LOST = re.compile(r"[Ii]f it is (lost|permanently gone)|start empty")
+_ELSEWHERE = re.compile(r"fix \S+ first")
 _IN_ERROR = re.compile(r"(?<=: )shoal (.*?)(?:[;.](?= )|$)", re.MULTILINE)
 _LOG_LINE = re.compile(r"^\s+\|.*$", re.MULTILINE)
 
@@ -67,9 +68,13 @@ def ways_of_problems(problems: Sequence[Mapping[str, Any]]) -> Iterator[Way]:
             if not part.get("Separates"):
                 ways[-1].append(part)
         for parts in ways:
+            if problem["Severity"] != "error" and any(part.get("IsGuess") for part in parts):
+                continue  # such as that a page which was slow once hangs
             commands = (tuple(part.get("Command", [""])) for part in parts)
             text = "".join(part["Text"] for part in parts)
             yield Way(text, tuple(words[1:] for words in commands if words[0] == "shoal"))
+            if _ELSEWHERE.match(text):
+                break  # nobody tries the alternatives while the cause is another finding
 
 
 def ways_of_error(output: str) -> Iterator[Way]:
