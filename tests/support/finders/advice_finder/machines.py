@@ -82,8 +82,8 @@ class Machines:
         """Do what a person does on m3."""
         victim = self.cluster.machine("m3")
         (victim.state_dir / "filler").unlink(missing_ok=True)
-        victim.heal()
         victim.start_daemon(_LIMIT_S, code=self._code)
+        victim.heal()
         self.cluster.wait_ready(3, _LIMIT_S)
 
     def share(self, name: str, key: Hashable, step: Callable[[], Command]) -> Command:
