@@ -90,12 +90,18 @@ class ReleaseWatcher:
 def settle_blame(tx: Tx, release: Deployment, now: dt.datetime) -> None:
     """Take back the mark of a release that runs well when the next one ends its watch."""
     step = _blamed_step(release)
-    if step is None:
-        return
-    current = progress.evaluate_deploy_step(tx, step, now, has_ended=True)
-    # A slow crash loop leaves a service unverified.
-    if current.is_ready and current.state is not progress.ProgressState.UNVERIFIED:
+    if step is not None and runs_well_again(tx, release, now):
         _clear(tx, release, step, now)
+
+
+def runs_well_again(view: View, release: Deployment, now: dt.datetime) -> bool:
+    """Whether the service for which `release` is marked shows no sign of its crashes any more."""
+    step = _blamed_step(release)
+    if step is None:
+        return False
+    current = progress.evaluate_deploy_step(view, step, now, has_ended=True)
+    # A slow crash loop leaves a service unverified.
+    return current.is_ready and current.state is not progress.ProgressState.UNVERIFIED
 
 
 def _blamed_step(release: Deployment) -> DeploymentStep | None:

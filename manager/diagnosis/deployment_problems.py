@@ -7,6 +7,8 @@ import datetime as dt
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 
+from msgspec.structs import replace
+
 from common.model.deployment import FAILED, RUNNING, SUCCEEDED, Deployment, DeploymentStep
 from common.model.extension_labels import STACK
 from common.model.project_mounts import FileConflict, Side
@@ -17,6 +19,7 @@ from common.protocol.problem import Problem
 from common.readiness_verdict import VerdictState
 from common.reason_codes import Reason
 from manager.deployments import contents, file_conflicts, history
+from manager.deployments.release_watcher import runs_well_again
 from manager.diagnosis import ways_back
 from manager.diagnosis.advice import REASONS_MAX, format_names
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
@@ -49,6 +52,8 @@ def deployment_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
 
 def _problems(view: View, deployments: Sequence[Deployment], now: dt.datetime) -> Iterator[Problem]:
     latest = deployments[0]
+    if runs_well_again(view, latest, now):  # whatever has befallen its other services
+        return
     has_ended = latest.state != RUNNING
     steps = [
         (one, progress.evaluate_deploy_step(view, one, now, has_ended=has_ended))
@@ -71,7 +76,8 @@ def _problems(view: View, deployments: Sequence[Deployment], now: dt.datetime) -
             }
         is_mended = not held and len(ready | overtaken) == len(steps)
         is_replaced = bool(changed) and changed <= overtaken
-        if is_replaced or (is_mended and changed.isdisjoint(overtaken)):
+        by_hand = (step for step, _ in steps if step.name in changed & overtaken)
+        if is_replaced or (is_mended and all(_is_repaired(view, step) for step in by_hand)):
             return
     elif latest.state != RUNNING and not held:
         return
@@ -97,6 +103,19 @@ def _problems(view: View, deployments: Sequence[Deployment], now: dt.datetime) -
         reasons=tuple(text for text in reasons if isinstance(text, str) and text),
         remedy=join_remedies(OR, [*back, "correct the cause, and " + again]),
     )
+
+
+def _is_repaired(view: View, step: DeploymentStep) -> bool:
+    """Whether a service runs as `step` has deployed it, but for its limits and reservations."""
+    service = view.get(Service, step.service_id)
+    if service is None or not progress.evaluate_service(view, service, None).is_ready:
+        return False
+    specs = {revision.number: spec for revision, spec in revisions.history(service)}
+    deployed = specs.get(step.revision)
+    if deployed is None:
+        return False
+    present = service.spec.task_template
+    return replace(deployed.task_template, resources=present.resources) == present
 
 
 def _has_undone_itself(view: View, release: Deployment) -> bool:

@@ -16,7 +16,7 @@ from common.model.extension_labels import DEPENDS_ON, STATEFUL
 from common.model.node import Node, NodeState
 from common.model.service import Service, UpdateConfig
 from common.model.stack import StackSpec
-from common.model.task import RestartPolicy, Task, TaskState
+from common.model.task import ResourceRequirements, Resources, RestartPolicy, Task, TaskState
 from common.protocol.usage_history import RouteTraffic
 from common.reason_codes import Reason
 from manager.alerts.notifications import ErrorTracker, format_message
@@ -634,3 +634,27 @@ async def test_a_paused_update_is_first_told_to_go_back_as_it_came(site, is_depl
     commands = [part.text for part in found[0].remedy_parts if part.command]
     back = "shoal stack rollback s" if is_deployed else "shoal service rollback s_jobs"
     assert commands[1:] == [back, "shoal service update --force s_jobs"]
+
+
+async def test_a_release_that_runs_well_again_is_not_blamed_for_another_service(site):
+    await site.deploy(1)
+    await site.deploy(2, Program(ends_s=20, times=3), other=2)
+    await asyncio.sleep(140)
+    await site.crash("db")
+    assert (site.states()[0], site.problems()) == ("failed", [])
+
+
+@pytest.mark.parametrize(("version", "is_over"), [(2, True), (1, False)])
+async def test_a_higher_limit_ends_the_advice_to_go_back(site, version, is_over):
+    await site.deploy(1)
+    await site.deploy(2, Program(ends_s=1), other=2)
+    site.programs.clear()
+    [jobs] = site.cluster.store.view().find(Service, name="s_jobs")
+    task = replace(
+        site.stack(version).services[0].task_template if version == 1 else jobs.spec.task_template,
+        resources=ResourceRequirements(limits=Resources(memory_bytes=1 << 30)),
+    )
+    spec = replace(jobs.spec, task_template=task)
+    await site.cluster.api.services.update(jobs.id, jobs.version.index, spec)
+    await asyncio.sleep(120)
+    assert (site.problems() == []) == is_over
