@@ -124,8 +124,11 @@ class Site:
                 assert command.stdout is not None
                 for line in command.stdout:
                     said += line
-                    if "built" in line.lower():
+                    # The builder's own line comes before the managers have the image.
+                    if "built" in line.lower() and not line.startswith("Successfully built"):
                         moments.setdefault("the image is built", time.time() - began)
+                    if " is live" in line:
+                        moments["the command says it is live"] = time.time() - began
             moments[ENDED] = time.time() - began
             if command.returncode:
                 sys.exit(f"the deployment failed:\n{said}")
@@ -180,6 +183,7 @@ def shoal_site(cluster: Cluster, large: bool) -> Site:
     keys = {"deploy": {"replicas": 2, "labels": {"shoal.route": f"{HOST}:80"}}}
     program = shlex.join([sys.executable, "-uc", TRACED])
     command = f"{program} -H $HOST stack deploy --resolve-image=never -f project/compose.yaml"
+    command += " --verbose"  # a pipe is not told otherwise when the release is live
     shell = LaptopShell(cluster)
     shell.environment["PYTHONPATH"] = str(Path(__file__).parents[1])
     return Site(shell, keys, command, large)

@@ -7,9 +7,11 @@ import datetime as dt
 import itertools
 import re
 import secrets
+import signal
 import sys
+import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
@@ -124,16 +126,15 @@ def wait_for_deployment(
     timeout_s: float,
     quiet: bool,
     verbose: bool,
-    brief: bool = False,
+    held: Sequence[StackObjectChange] = (),
 ) -> Deployment:
     """Return a deployment when it has ended. Raises OutcomeUnknown, or another CliError.
 
-    With `brief`, the progress is printed only if the deployment takes long or does not succeed.
+    `held` are updates of services that are not printed yet. Each gets one line with its result,
+    and the progress is printed only if the deployment takes long or does not succeed.
     """
     start_s = time.monotonic()
-    display = _DeploymentDisplay(
-        client.created_s, start_s, quiet=quiet, verbose=verbose, brief=brief
-    )
+    display = _DeploymentDisplay(client.created_s, start_s, quiet=quiet, verbose=verbose, held=held)
     reports = follow_leader(
         client,
         lambda: _request_reports(client, stack, number),
@@ -141,6 +142,7 @@ def wait_for_deployment(
     )
     with (
         explain_interruption("deployment", f"shoal stack history {stack}"),
+        _exiting_on_signals() if held else contextlib.nullcontext(),
         contextlib.closing(display),
     ):
         for deployment in reports:
@@ -149,6 +151,22 @@ def wait_for_deployment(
             if deployment["State"] == "running" and 0 < timeout_s <= now_s - start_s:
                 raise DeployTimeout(timeout_s, _pending_services(deployment))
     return deployment
+
+
+@contextlib.contextmanager
+def _exiting_on_signals() -> Iterator[None]:
+    """Let the signals that cancel a CI job unwind the stack, so that held lines are printed."""
+    numbers = []
+    if threading.current_thread() is threading.main_thread():
+        ending = signal.SIGTERM, signal.SIGHUP
+        numbers = [one for one in ending if signal.getsignal(one) == signal.SIG_DFL]  # see nohup
+    for number in numbers:
+        signal.signal(number, lambda caught, _: sys.exit(128 + caught))
+    try:
+        yield
+    finally:
+        for number in numbers:
+            signal.signal(number, signal.SIG_DFL)
 
 
 def _request_reports(client: Client, stack: str, number: int) -> Iterator[Deployment]:
@@ -164,13 +182,24 @@ class _DeploymentDisplay:
     """Shows the services of a deployment, and says once what it does as a whole."""
 
     def __init__(
-        self, command_start_s: float, start_s: float, *, quiet: bool, verbose: bool, brief: bool
+        self,
+        command_start_s: float,
+        start_s: float,
+        *,
+        quiet: bool,
+        verbose: bool,
+        held: Sequence[StackObjectChange],
     ) -> None:
         self._command_start_s = command_start_s
         self._quiet = quiet
         self._verbose = verbose
-        self._is_brief = brief
-        self._services = ProgressDisplay(quiet=quiet, hold=brief)
+        self._held_updates = {
+            part["Name"]: fmt.replace_control_chars(_describe_change(part, verbose=False))
+            for part in held
+        }
+        self._services = ProgressDisplay(quiet=quiet, hold=bool(held))
+        for line in self._held_updates.values():
+            self._services.print_note(line)
         self._start_s = self._reminded_s = start_s
         self._has_announced = False
         self._has_named_routes = False
@@ -196,19 +225,26 @@ class _DeploymentDisplay:
         self._services.show(_lines(deployment, verbose=self._verbose))
         if deployment["State"] == "running":
             self._remind(deployment, now_s)
-        elif self._is_brief and deployment_outcome(deployment) == "succeeded":
-            jobs = [one for one in deployment["Services"] if one["IsOneTime"]]
-            self._services = ProgressDisplay(quiet=False)  # without the held lines
-            self._services.show(_lines({**deployment, "Services": jobs}, verbose=False))
+        elif self._held_updates and deployment_outcome(deployment) == "succeeded":
+            self._show_results(deployment)
 
     def close(self) -> None:
         self._services.print_held()
+
+    def _show_results(self, deployment: Deployment) -> None:
+        """Print one line for each service, in place of the held ones."""
+        self._services = ProgressDisplay(quiet=False)
+        results = _lines(deployment, verbose=False)
+        for name, line in self._held_updates.items():
+            result = results.pop(name, None)
+            click.echo(f"{line}: {result.text}" if result else line)
+        self._services.show(results)
 
     def _remind(self, deployment: Deployment, now_s: float) -> None:
         if now_s - self._reminded_s < REMINDER_S or sys.stdout.isatty():
             return
         self._reminded_s = now_s
-        self._is_brief = False
+        self._held_updates = {}
         self._services.print_held()
         what = fmt.replace_control_chars(describe_pending(_pending_services(deployment)))
         self._services.print_note(f"Still waiting after {now_s - self._start_s:.0f} s: {what}")
@@ -347,37 +383,29 @@ def describe_service_states(deployment: Deployment) -> list[str]:
 
 
 def show_object_changes(
-    parts: Iterable[StackObjectChange],
-    otherwise: str = "",
-    *,
-    verbose: bool = True,
-    brief: bool = False,
+    parts: Iterable[StackObjectChange], otherwise: str = "", *, verbose: bool = True
 ) -> None:
     """Print a line for each object that is created, changed or removed, or else `otherwise`.
 
-    With `verbose`, the fields are those of the API, with their values and digests. With `brief`,
-    services with the same update share a line.
+    With `verbose`, the fields are those of the API, with their values and digests.
     """
-    shown: dict[tuple[str, ...], str] = {}  # the files of one path can take several secrets
-    updated: dict[str, list[str]] = {}  # the names of services, by their change
-    for part in (part for part in parts if part["Action"] != "keep"):
-        texts, what = part.get("Changed") or [], f"{part['Kind']} {part['Name']}"
-        if title := part.get("Title"):
-            texts, what = [], f"files {title}"
-        elif not verbose:  # not every change has keys of a compose file
-            texts = part.get("Keys") or [_short(t) for t in texts if not t.startswith(SOURCES)]
-        changed = f" ({'; '.join(texts)})" if texts else ""
-        key = part["Action"], what, changed
-        if brief and (part["Action"], part["Kind"]) == ("update", "service"):
-            names = updated.setdefault(changed, [])
-            names.append(part["Name"])
-            key = "update", "services", changed
-            what = f"services {', '.join(names)}" if len(names) > 1 else what
-        shown[key] = f"{_SIGNS[part['Action']]} {part['Action']} {what}{changed}"
-    for line in shown.values():
+    changes = (part for part in parts if part["Action"] != "keep")
+    # The files of one path can take several secrets.
+    shown = dict.fromkeys(_describe_change(part, verbose=verbose) for part in changes)
+    for line in shown:
         print_wrapped(line)
     if not shown and otherwise:
         click.echo(otherwise)
+
+
+def _describe_change(part: StackObjectChange, *, verbose: bool) -> str:
+    texts, what = part.get("Changed") or [], f"{part['Kind']} {part['Name']}"
+    if title := part.get("Title"):
+        texts, what = [], f"files {title}"
+    elif not verbose:  # not every change has keys of a compose file
+        texts = part.get("Keys") or [_short(t) for t in texts if not t.startswith(SOURCES)]
+    changed = f" ({'; '.join(texts)})" if texts else ""
+    return f"{_SIGNS[part['Action']]} {part['Action']} {what}{changed}"
 
 
 def _short(text: str) -> str:

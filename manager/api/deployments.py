@@ -416,6 +416,8 @@ class Deployments:
         # Only a running deployment can give up what its services have answered.
         may_reuse = earlier and (earlier[0].state == RUNNING or not request.no_compare)
         if may_reuse and _is_as_wanted(tx, earlier[0], rehearsal, self._clock.now()):
+            if target is not None:  # a rollback prints no notes
+                request = replace(request, notes=earlier[0].notes)
             return self._reuse(tx, earlier[0], rehearsal, request)
         return self._store_new(tx, earlier, rehearsal, request, target.number if target else 0)
 

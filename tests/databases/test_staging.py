@@ -87,7 +87,7 @@ def test_ci_promotes_without_sources_and_the_images_outlast_staging(shell, clust
     )
     release = "shoal stack exec shop web cat /release"
     said = shell.run(f"{as_ci} {DEPLOY} --images-from staging shop")
-    assert any("update service" in line and "shop_migrate" in line for line in said.splitlines())
+    assert "update service shop_migrate" in said
     assert shell.run(release) == "2\n"
     shell.run(f"shoal stack rm staging; {as_ci} shoal stack rollback shop")
     assert shell.run(release) == "1\n"

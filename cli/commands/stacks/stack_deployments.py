@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -123,24 +124,24 @@ def follow_deployment(
 ) -> None:
     """Print what a deployment changes, and wait for its end. Raises CliError unless it succeeds.
 
-    `style` is the format of the result for `how.as_json`. With `may_be_brief`, a pipe gets few
-    lines while the command waits for a deployment that creates no service.
+    `style` is the format of the result for `how.as_json`. With `may_be_brief`, a pipe gets one
+    line for each updated service, with its result, unless the deployment creates a service.
     """
     deployment, parts = started["Deployment"], started["Parts"]
-    creates = any((part["Action"], part["Kind"]) == ("create", "service") for part in parts)
-    brief = may_be_brief and not (creates or how.verbose or how.detach or sys.stdout.isatty())
+    held = _updates_to_hold(started, how) if may_be_brief else []
     fmt.show_warnings(started)
     if not how.is_quiet:
         same = "Nothing differs"
         if deployment["State"] == "running":
             same += f" in the specs; deployment {deployment['Number']} completes their rollout"
-        show_object_changes(parts, same, verbose=how.verbose, brief=brief)
+        others = [part for part in parts if not (held and _is_service_change(part, "update"))]
+        show_object_changes(others, "" if held else same, verbose=how.verbose)
     error: CliError | None = None
     try:
         if not how.detach:
             # An earlier deployment that has ended has no news about its services.
             if deployment["State"] == "running":
-                deployment = _wait(client, stack, deployment["Number"], how, brief=brief)
+                deployment = _wait(client, stack, deployment["Number"], how, held)
             said = started.get("Warnings") or ()
             news = [text for text in deployment.get("Warnings") or () if text not in said]
             fmt.show_warnings({"Warnings": news})
@@ -166,6 +167,20 @@ def follow_deployment(
         raise error
 
 
+def _updates_to_hold(started: DeploymentStarted, how: WaitOptions) -> list[StackObjectChange]:
+    """Return the updates of services whose lines wait for their results."""
+    is_waiting = started["Deployment"]["State"] == "running" and not how.detach
+    if not is_waiting or how.is_quiet or how.verbose or sys.stdout.isatty():
+        return []
+    if any(_is_service_change(part, "create") for part in started["Parts"]):
+        return []
+    return [part for part in started["Parts"] if _is_service_change(part, "update")]
+
+
+def _is_service_change(part: StackObjectChange, action: str) -> bool:
+    return part["Kind"] == "service" and part["Action"] == action
+
+
 def _check_routed(client: Client, stack: str, timeout_s: float) -> None:
     if ids := sorted({route["ServiceID"] for route in client.get("/shoal/routes", stack=stack)}):
         raise_unless_ready(
@@ -174,7 +189,11 @@ def _check_routed(client: Client, stack: str, timeout_s: float) -> None:
 
 
 def _wait(
-    client: Client, stack: str, number: int, how: WaitOptions, *, brief: bool = False
+    client: Client,
+    stack: str,
+    number: int,
+    how: WaitOptions,
+    held: Sequence[StackObjectChange] = (),
 ) -> Deployment:
     timeout_s = how.timeout / fmt.SECOND_NS
     return output.wait_for_deployment(
@@ -184,7 +203,7 @@ def _wait(
         timeout_s=timeout_s,
         quiet=how.is_quiet,
         verbose=how.verbose,
-        brief=brief,
+        held=held,
     )
 
 

@@ -20,6 +20,7 @@ from cli.commands.stacks.stack_deployments import (
     waiting_options,
 )
 from cli.deploy import consent, preflight, variable_change
+from cli.deploy.shown_notes import earlier_digests
 from cli.deploy.stored_project import load_stored_project
 from cli.flags.option_groups import combine_options
 from cli.flags.resolve_image import resolve_option
@@ -266,7 +267,7 @@ def _deploy(
         "Author": git_user_name(Path()),
         "After": last_deployment_number(history),
         "RollbackOnFailure": rollback_on_failure,
-        "Notes": [note for last in history["Deployments"][:1] for note in last["Notes"]],
+        "Notes": earlier_digests(history),
     }
     if no_compare:
         request["NoCompare"] = True

@@ -46,7 +46,7 @@ def show_mount_decisions(
     for one in outcomes:
         line = f"{one.path}: {one.text}"
         # Other paths are news by the files that this deployment sends, whatever the last one said.
-        is_news = not quiet and one.is_news and (one.decision.kind != "bind" or notes.add(line))
+        is_news = not quiet and one.is_news and (one.decision.kind != "bind" or notes.is_due(line))
         if is_news or (every and not quiet):
             click.echo(fmt.replace_control_chars(line))
         if one.warning:

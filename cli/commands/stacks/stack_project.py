@@ -126,14 +126,14 @@ def load_stack(
                 )
             # Read again, as preparing a stack has added notes to its project.
             return again(options._replace(keep_env=bool(names)), recalls_keep_env=False)
-        notes = ShownNotes(None if is_plan else deployed.history, verbose=verbose)
+        notes = ShownNotes(None if is_plan else deployed.history, project.root, verbose=verbose)
         if checkout.recalled_flags and not quiet:
             flags = " ".join(checkout.recalled_flags)
             _note_once(notes, f"using {flags}, as the stack was deployed")
         try:
             stack = pipeline.prepare_stack(client, project, deployed, choices)
         except (Invalid, CliError):  # a note may have the cause, even one that is not new
-            _show_notes(project, ShownNotes(None, verbose=verbose))
+            _show_notes(project, ShownNotes(None, project.root, verbose=verbose))
             raise
         _show_notes(project, notes)
         for variable in options.reset_env:
@@ -190,7 +190,7 @@ def render_files(name: str | None, given: GivenOptions, *, verbose: bool) -> str
     if project.root != project.directory and relative.tree != project.tree:
         why = f"relative paths start at {project.root}; deploy this text from there"
         project.problems.add_note((), why)
-    _show_notes(project, ShownNotes(None, verbose=verbose))
+    _show_notes(project, ShownNotes(None, project.root, verbose=verbose))
     return stack_spec.render_yaml(relative, profiles, renamed=True)
 
 

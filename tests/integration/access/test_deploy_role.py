@@ -57,6 +57,8 @@ COMMANDS = [
 ]
 # What differs between two runs of one person, and what stands for it
 NOISE = {
+    # An update and its result share a line, unless the deployment takes a minute.
+    r"(?m)^(~ update service (\w+)(?: \(.*?\))?): ": r"\1\n\2: ",
     r"\b(left|shop)(?![a-z])": "STACK",
     r"\b(admin|deploy)-holder\b": "NAME",
     r"\d{4}-\d\d-\d\d[ T][\d:.]+\w*|\b[A-Z][a-z]{2} +\d+ \d\d:\d\d:\d\d": "TIME",
@@ -67,7 +69,7 @@ NOISE = {
 }
 # Whether a command prints these lines depends on the moment at which it looks.
 PROGRESS = re.compile(
-    r"\d+ of \d+ (?!.*(job done|failed))|^waiting for |^The \w+ is live after"
+    r"\d+ of \d+ (?!.*(converged|job done|failed))|^waiting for |^The \w+ is live after"
     r"|^Waiting for the routes|^Still waiting after|: still building after"
 )
 

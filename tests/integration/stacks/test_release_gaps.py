@@ -128,5 +128,6 @@ def test_an_ordinary_release_prints_at_most_six_lines(cluster, deploy):
         (sources / "code").write_text(str(release))
         output = deploy("app", APP, release)
     assert len(output.splitlines()) <= 6
-    useful = "built in", "~ update services", "job done", "answers", "Deployment 2 of app runs."
+    useful = ["built in", "converged", "job done", "answers", "Deployment 2 of app runs."]
+    useful += [f"~ update service app_{name}" for name in ("web", "worker", "migrate")]
     assert [text for text in useful if text not in output] == []

@@ -51,7 +51,7 @@ class Command:
     flags: list[str] = dataclasses.field(default_factory=list)
     refusals: str = ""
     output: str = ""
-    named_before: frozenset[tuple[str, str | None]] = frozenset()  # variables with their values
+    named_before: frozenset[str] = frozenset()  # ignored variables that need no second warning
     goes_back: bool = False  # it is a rollback, or has ended with one
     names_target: bool = False  # a rollback with --to
     sides: dict[str, str] = dataclasses.field(default_factory=dict)  # of --conflict, by file

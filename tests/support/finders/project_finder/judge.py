@@ -8,9 +8,11 @@
 4. An edit arrives, or stays visible.
 """
 
+import copy
 import dataclasses
 import itertools
 from collections.abc import Mapping
+from pathlib import Path
 
 from common.model.deployment import SUCCEEDED, Deployment
 from tests.support.finders.project_finder import stops, variables
@@ -26,6 +28,16 @@ _DATA_MOUNTS = ("config", "uploads", "data")
 
 
 @dataclasses.dataclass(frozen=True)
+class Notes:
+    """The variables that a deployment has named. The next from that directory need not."""
+
+    directory: Path | None = None
+    env_files: Mapping[str, Mapping[str, str]] = dataclasses.field(default_factory=dict)
+    ignored: frozenset[str] = frozenset()  # counts while the env files stay as they are
+    from_shell: frozenset[str] = frozenset()  # counts if no file has them
+
+
+@dataclasses.dataclass(frozen=True)
 class Release:
     """What one deployment should bring."""
 
@@ -36,6 +48,7 @@ class Release:
     mounted: Mapping[str, str] = dataclasses.field(default_factory=dict)
     names: frozenset[str] = frozenset()  # of all files that it had, also those of earlier ones
     origins: Origins = dataclasses.field(default_factory=dict)
+    notes: Notes = dataclasses.field(default_factory=Notes)
 
 
 @dataclasses.dataclass
@@ -60,34 +73,48 @@ class Judge:
         self.is_healthy = False  # the last deployment has succeeded
         self._layouts = [layout]  # of the last good deployment, and the failed ones since
         self._has_git = False  # a checkout with git has deployed
-        # What deployments have named, and need not repeat
-        self._named_values: set[tuple[str, str | None]] = set()
-        self._named_from_shell: set[str] = set()
 
     def deployed(self, checkout: Checkout, command: Command, outcome: Outcome) -> None:
         files = checkout.files()
         self._has_git |= checkout.has_git
-        command.named_before = frozenset(self._named_values)
-        offered = variables.offered_values(checkout).items()
-        self._named_values |= {(name, text) for name, text in offered if command.mentions(name)}
-        lines = [line for line in command.output.splitlines() if "shell" in line]
-        self._named_from_shell |= {name for name in command.shell if name in "\n".join(lines)}
         last = outcome.deployments[-1] if outcome.deployments else None
         if last is not None and last.rollback_to:
             self._went_back_by_itself(command, outcome, files)
             return
+        notes = self._check_notes(checkout, command, outcome)
         values = variables.check_deployment(self.current.values, outcome.stored, checkout, command)
-        for name in command.shell:
-            if self.releases and name not in self._named_from_shell:
-                raise Broken("a value from the shell is not named", name)
         origins = stops.origins_after(self.current.origins, outcome.after, checkout)
-        release = Release(checkout.layout, files, values, command.shell, origins=origins)
+        release = Release(
+            checkout.layout, files, values, command.shell, origins=origins, notes=notes
+        )
         self._arrive(release, command, outcome)
         if last is None:  # the latest deployment stands for this one, also in a rollback to it
             number = max(self.releases)
-            self.releases[number] = dataclasses.replace(self.releases[number], origins=origins)
+            self.releases[number] = dataclasses.replace(
+                self.releases[number], origins=origins, notes=notes
+            )
         if outcome.has_succeeded and outcome.after.images["web"] != f"web:{checkout.layout.tag}":
             raise Broken("a release does not arrive", outcome.after.images["web"])
+
+    def _check_notes(self, checkout: Checkout, command: Command, outcome: Outcome) -> Notes:
+        """Set `command.named_before`, and return what counts as named after `command`."""
+        last = self.current.notes
+        if not self.is_healthy or last.directory != checkout.directory:
+            last = Notes()
+        if last.env_files == checkout.env_files:
+            command.named_before = last.ignored
+        lines = [line for line in command.output.splitlines() if "shell" in line]
+        named = {name for name in command.shell if any(name in line for line in lines)}
+        named |= (last.from_shell & command.shell.keys()) - outcome.stored.keys()
+        if self.releases and (silent := command.shell.keys() - named):
+            raise Broken("a value from the shell is not named", min(silent))
+        offered = variables.offered_values(checkout)
+        differing = (name for name in offered if offered[name] != outcome.stored.get(name))
+        ignored = frozenset(
+            name for name in differing if command.mentions(name) or name in command.named_before
+        )
+        env_files = copy.deepcopy(checkout.env_files)
+        return Notes(checkout.directory, env_files, ignored, frozenset(named))
 
     def _went_back_by_itself(self, command: Command, outcome: Outcome, failed: Files) -> None:
         target = self.releases[outcome.deployments[-1].rollback_to]
@@ -127,7 +154,8 @@ class Judge:
         lost = outcome.before.env.keys() - outcome.after.env.keys() - {name}
         if lost and self.is_healthy:
             raise Broken("env set removes another variable", str(lost))
-        release = dataclasses.replace(self.current, values=values, shell=shell)
+        notes = self.current.notes if self.is_healthy else Notes()
+        release = dataclasses.replace(self.current, values=values, shell=shell, notes=notes)
         self._arrive(release, command, outcome)
 
     def changed_nothing(self, command: Command, outcome: Outcome) -> None:

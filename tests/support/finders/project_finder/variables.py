@@ -83,7 +83,7 @@ def _check_ignored(name: str, old: Value, offered: str | None, command: Command)
         return
     if old.sources == {command.who}:
         raise Broken("an edit of the own env file does not arrive", name)
-    is_named = command.mentions(name) or (name, offered) in command.named_before
+    is_named = command.mentions(name) or name in command.named_before
     if offered is not None and not is_named:
         raise Broken("a value of an env file is dropped in silence", name)
 

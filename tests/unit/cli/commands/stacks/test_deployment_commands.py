@@ -3,6 +3,7 @@
 import io
 import itertools
 import json
+import signal
 from types import SimpleNamespace
 
 import pytest
@@ -12,6 +13,7 @@ from cli.client.client import Client
 from cli.client.errors import ApiError, CliError, NoResponse
 from cli.main import shoal
 from cli.waiting.stack_progress import ProgressDisplay, ProgressLine
+from manager.orchestrator.tight_updates import STOPS_FIRST
 
 PATH = "/shoal/stacks/s/deployments"
 IMAGE = "Image: s_web@sha256:aaaaaaaaaaaa → s_web@sha256:bbbbbbbbbbbb"
@@ -78,7 +80,7 @@ def test_a_change_of_leader_neither_repeats_nor_fails_a_deployment(deploy):
     said, posted = deploy(away, deployment("running"), *breaks, [deployment("succeeded")])
     assert said.exit_code == 0
     assert said.stdout.splitlines() == [
-        "~ update service s_web (Image)",
+        "~ update service s_web (Image): converged",
         "Deployment 4 of s runs.",
     ]
     assert posted[0] == posted[1]
@@ -204,13 +206,45 @@ def test_a_release_that_succeeds_prints_its_changes_and_its_migration(deploy):
     parts = [PART, other, PART | {"Name": "s_migrate"}]
     waiting = with_web("running", Status="it waits", HasCause=True, IsLive=True)
     assert deploy(waiting, [waiting, done], parts=parts)[0].output.splitlines() == [
-        "~ update services s_web, s_migrate (Image)",
+        "~ update service s_web (Image): converged",
         "~ update service s_db (user)",
-        "s_migrate: job done",
+        "~ update service s_migrate (Image): job done",
         "Deployment 4 of s runs.",
     ]
     for more in ({"parts": parts, "flags": ["--verbose"]}, {"parts": [CREATED]}):
         assert "s_web: it waits\n" in deploy(waiting, [waiting, done], **more)[0].output
+
+
+@pytest.mark.parametrize("parts", [[PART], []])
+def test_a_release_that_succeeds_says_that_the_old_task_had_to_stop_first(deploy, parts):
+    done = deployment("succeeded")
+    done["Services"][0]["Status"] += f" ({STOPS_FIRST})"
+    assert STOPS_FIRST in deploy(deployment("running"), [done], parts=parts)[0].stdout
+
+
+@pytest.mark.parametrize(
+    ("number", "code"), [(signal.SIGINT, 1), (signal.SIGTERM, 143), (signal.SIGHUP, 129), (None, 1)]
+)
+def test_an_interruption_prints_what_was_held_back(deploy, monkeypatch, number, code):
+    waiting = with_web("running", Status="it waits", HasCause=True)
+
+    def follow(*_):
+        yield waiting
+        if number is None:
+            raise NoResponse("the connection is lost")
+        assert callable(signal.getsignal(number)), "it would end the tests"
+        signal.raise_signal(number)
+
+    monkeypatch.setattr("cli.waiting.deployment.follow_leader", follow)
+    usual = signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
+    caught = number or signal.SIGTERM
+    before = signal.signal(caught, usual)
+    try:
+        said, _ = deploy(waiting)
+    finally:
+        assert signal.signal(caught, before) == usual
+    assert said.exit_code == code
+    assert said.stdout.splitlines() == ["~ update service s_web (Image)", "s_web: it waits"]
 
 
 def test_a_slow_release_says_each_minute_what_it_waits_for(deploy):

@@ -81,8 +81,8 @@ def test_deploy_shows_the_changes_and_waits_for_the_services(
     said = invoke(cluster, monkeypatch, "deploy")
     assert said.exit_code == 0
     assert said.stdout.splitlines() == [
-        "~ update service s_web (Image)",
         "- remove secret s_key",
+        "~ update service s_web (Image): converged",
         "Deployment 1 of s runs.",
     ]
     assert said.stderr.startswith("Note: variable V is not set")

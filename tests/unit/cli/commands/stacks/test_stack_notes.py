@@ -5,7 +5,7 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from common.model.deployment import RUNNING, Deployment
+from common.model.deployment import FAILED, RUNNING, Deployment
 from common.model.network import Network
 from common.model.stack import Stack
 from tests.support.team import running_team
@@ -184,3 +184,26 @@ def test_an_ignored_value_is_named_once_for_each_edit_of_its_file(team):
     assert "stack env" in team.run("stack inspect s")
     team.enter("ann", {".env": "TITLE=new"})
     assert "ignored for TITLE" in team.run("stack deploy s")
+
+
+@pytest.mark.parametrize("between", ["stack plan s", "stack env set s TITLE=again"])
+def test_a_failed_deployment_does_not_use_up_a_warning(team, between):
+    write(team, {"environment": ["TITLE"]}, {".env": "TITLE=old"})
+    team.run("stack deploy s")
+    team.run("stack env set s TITLE=set")
+    write(team, {"environment": ["TITLE"], "user": "1"})
+    assert "ignored for TITLE" in team.run("stack deploy s")
+    team.change(Deployment, lambda one: replace(one, state=FAILED) if one.number == 3 else one)
+    team.run(between)
+    assert "ignored for TITLE" in team.run("stack deploy s")
+
+
+def test_a_colleague_gets_the_notes_that_another_has_seen(team):
+    files = {"compose.yaml": "services: {web: {image: web, environment: [A, TAG]}}"}
+    team.enter("ann", files | {"prod.env": "A=1"})
+    team.run("stack deploy s --env-file prod.env")
+    notes = "using --env-file prod.env", "override.yaml is not read", "TAG is from your shell"
+    for name in ("bob", "cleo"):
+        team.enter(name, files | {"compose.override.yaml": "{}"})
+        said = team.run("stack deploy s", env={"TAG": "1"})
+        assert [note for note in notes if note not in said] == []
