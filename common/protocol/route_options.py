@@ -174,6 +174,15 @@ def _no_such_route(label: OptionLabel, names: Sequence[str]) -> Invalid:
     return Invalid(f"label {label.key[:120]}: no route has the name {label.group[:80]!r}; {remedy}")
 
 
+def similar_named_label(key: str) -> str:
+    """Return the shoal.route.NAME.OPTION that `key` may mean despite a wrong prefix, or ""."""
+    parts = key[:120].rsplit(".", 2)
+    if len(parts) < 3 or not difflib.get_close_matches(parts[0], [labels.ROUTE], 1, 0.9):
+        return ""
+    near = difflib.get_close_matches(parts[2], [one.removeprefix(PREFIX) for one in LABELS], 1, 0.8)
+    return label_key(PREFIX + near[0], parts[1]) if near else ""
+
+
 def unknown_label_remedy(key: str) -> str:
     """Say what to write in place of `key`, which begins with `PREFIX`, but is no option."""
     group, _, last = key[:120].removeprefix(PREFIX).rpartition(".")

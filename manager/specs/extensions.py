@@ -223,6 +223,8 @@ def _unknown_label_remedy(name: str) -> str:
     if name.startswith(route_options.PREFIX):
         return route_options.unknown_label_remedy(name)
     known = (*_READERS, *route_options.LABELS)
+    if named := route_options.similar_named_label(name):
+        return f"the most similar one is {named}"
     if near := difflib.get_close_matches(name[:80], known, 1, 0.9):
         return f"the most similar one is {near[0]}"
     return f"those that begin with {extension_labels.PREFIX} are {', '.join(known)}"
