@@ -70,7 +70,7 @@ from manager.deployments.overtaking import overtaken_reason
 from manager.deployments.release_watcher import settle_blame
 from manager.queries import pull_credentials
 from manager.queries.stacks import stack_objects
-from manager.routes import proxy_service
+from manager.routes import protection_warnings, proxy_service
 from manager.store.change import PROVISIONAL
 from manager.store.store import Store, Tx, View
 from manager.verdicts import progress, task_waits
@@ -322,10 +322,11 @@ class Deployments:
             if wanted is None:  # a repeated request
                 return self.absent_node_warnings([step.name for step in deployment.steps])
             view = self._store.visible_view(wanted)
-            services = (one for s in deployment.steps for one in view.find(Service, name=s.name))
+            services = [one for s in deployment.steps for one in view.find(Service, name=s.name)]
             warn = service_warnings.for_deployment(spec)
             found = (text for service in services for text in warn(view, service))
             texts = [*found, *replica_counts.warnings(contents.unpack(deployment))]
+            texts += protection_warnings.warnings(before, view, services)
             if not deployment.rollback_to:
                 texts += data_losses.warnings(before, spec)
             if deployment.state != RUNNING:  # a running one reports these at its end

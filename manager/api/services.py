@@ -45,7 +45,7 @@ from manager.orchestrator.job_time_limit import was_aborted
 from manager.orchestrator.service_conflicts import check_no_conflicts
 from manager.queries import pull_credentials, visibility
 from manager.queries.lookup import check_version, resolve
-from manager.routes import validation
+from manager.routes import protection_warnings, validation
 from manager.specs import defaults, extensions, revisions
 from manager.specs.backup_job_names import backup_job_name, restore_job_name
 from manager.specs.local_volumes import max_concurrent_tasks, volume_mounts
@@ -98,13 +98,22 @@ class Services:
         service = view.get(Service, id)
         return service_warnings.collect_warnings(view, service) if service is not None else ()
 
-    async def compute_warnings(self, service: Service) -> Sequence[str]:
-        """Return the service's warnings. With many volumes, calculate them in a thread."""
+    def route_warnings(self, before: View, ids: Sequence[str]) -> Sequence[str]:
+        """Return what the routes of these services have lost in protection since `before`."""
+        view = self._store.view()
+        services = filter(None, (view.get(Service, id) for id in ids))
+        return protection_warnings.warnings(before, view, services)
+
+    async def compute_warnings(self, service: Service, before: View) -> Sequence[str]:
+        """Return the warnings of a change. With many volumes, calculate them in a thread."""
         mounts = volume_mounts(service.spec.task_template)
         volumes = sum(
             max_concurrent_tasks(service) if "{{" in mount.source else 1 for mount in mounts
         )
-        return await run_cpu_bound(volumes * _STEPS_A_VOLUME, lambda: self.warnings(service.id))
+        return await run_cpu_bound(
+            volumes * _STEPS_A_VOLUME,
+            lambda: [*self.warnings(service.id), *self.route_warnings(before, [service.id])],
+        )
 
     def history(self, ref: str) -> Sequence[tuple[Revision, ServiceSpec]]:
         """Return the revisions of a service, newest first.

@@ -26,6 +26,7 @@ from manager.dry_run.simulation import Simulation
 from manager.orchestrator import dependencies, tight_updates
 from manager.orchestrator.reconcile_state import SlotKey, should_run, slot_key
 from manager.queries import group_majority
+from manager.routes import protection_warnings
 from manager.scheduler.resource_reports import ResourceReports
 from manager.specs import defaults
 from manager.specs.local_volumes import has_local_data, task_volumes
@@ -130,8 +131,9 @@ class Planner:
         changed = _changed(before, simulation.view)
         shown = self._store.visible_view
         wanted = shown(simulation.view)
-        services = filter(None, (wanted.get(Service, id) for id in changed))
+        services = list(filter(None, (wanted.get(Service, id) for id in changed)))
         warnings = [text for one in services for text in warn(wanted, one)]
+        warnings += protection_warnings.warnings(shown(before), wanted, services)
         simulation.speed_up_updates(changed)
         simulation.run()
         plan = diff_tasks(shown(before), shown(simulation.view), {*simulation.services, *changed})

@@ -64,8 +64,9 @@ class ServiceRoutes:
         if params.strict_flag(request, "dryRun"):
             _, write = await api.services.prepare_create(spec, auth)
             return json_response(await api.planner.plan(write))
+        before = leading_manager(self._daemon).store.view()
         created = await api.services.create(spec, auth)
-        warnings = await api.services.compute_warnings(created) or None
+        warnings = await api.services.compute_warnings(created, before) or None
         return json_response({"ID": created.id, "Warnings": warnings}, status=201)
 
     async def inspect(self, request: web.Request) -> web.StreamResponse:
@@ -116,8 +117,10 @@ class ServiceRoutes:
         if params.strict_flag(request, "dryRun"):
             write = await api.services.prepare_update(*asked, back_to, auth, auth_from)
             return json_response(await api.planner.plan(write))
+        before = leading_manager(self._daemon).store.view()
         changed = await api.services.update(*asked, back_to, auth, auth_from)
-        return json_response({"Warnings": await api.services.compute_warnings(changed) or None})
+        warnings = await api.services.compute_warnings(changed, before) or None
+        return json_response({"Warnings": warnings})
 
     async def rebalance(self, request: web.Request) -> web.StreamResponse:
         """Begin to move tasks of the service to nodes with fewer tasks, and return the moves.

@@ -104,12 +104,14 @@ class StackRoutes:
         prepared = await api.stacks.in_thread_if_large(spec, api.deployments.prepare_at_once)
         await _check_versions(self._daemon, prepared)
         if not params.strict_flag(request, "dryRun"):
+            before = leading_manager(self._daemon).store.view()
             done = await api.deployments.deploy_at_once(prepared, prune=prune)
             ids = [part.id for part in done if part.kind == "service" and part.action != "remove"]
             warnings: list[str] = []
             for id in ids:
                 await asyncio.sleep(0)  # a stack can have thousands of services
                 warnings += api.services.warnings(id)
+            warnings += api.services.route_warnings(before, ids)
             warnings = await self._with_data_warnings(warnings, prepared, is_deployment=False)
             return json_response({"Parts": done, "Warnings": warnings or None})
         return json_response(
