@@ -2,7 +2,6 @@
 
 import functools
 import itertools
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses
 
@@ -110,16 +109,11 @@ def check_secrets_visible(view: View, spec: ServiceSpec, old: Service | None) ->
             continue
         secret = resolve_secret(view, Service(id="", spec=spec), label.text)
         if secret is None or not visibility.may_access_audited(secret):
+            # The value is not shown, because it may be a password instead of a secret's name.
             raise Invalid(
-                f"label {label.key} of {spec.name}: {_secret_not_found(label)}; create it first"
+                f"label {label.key} of {spec.name}: the secret is not found; create it first"
                 f"{visibility.restricted_role_hint()}"
             )
-
-
-def _secret_not_found(label: route_options.OptionLabel) -> str:
-    """A value that cannot be a name is not shown, because it may be USER:PASSWORD itself."""
-    is_name = re.fullmatch(r"[A-Za-z0-9_.-]{1,64}", label.text)
-    return f"secret {label.text!r} is not found" if is_name else "the secret is not found"
 
 
 def _check_labels(spec: ServiceSpec) -> None:
@@ -147,8 +141,9 @@ def _check_options(view: View, service: Service) -> None:
     for label in route_options.references(service.spec.labels, extension_labels.ROUTE_PASSWORD):
         secret = resolve_secret(view, service, label.text)
         if secret is None:
+            # The value is not shown, because it may be a password instead of a secret's name.
             raise Invalid(
-                f"label {label.key} of {service.spec.name}: {_secret_not_found(label)}; "
+                f"label {label.key} of {service.spec.name}: the secret is not found; "
                 "create it with: echo USER:PASSWORD | shoal secret create NAME -, and give the "
                 "label that NAME"
             )

@@ -135,7 +135,6 @@ def test_an_accepted_route_has_only_harmless_characters(pieces: list[str], at: i
         ([named({"admin.hsts": "1d"})], "admin.hsts of t_a applies to a whole host"),
         ([named({"cert": "s_tls", "admin.cert": "off"})], "admin.cert of t_a applies to a whole"),
         ([named({"admin.password": "ann:pw"})], "^(?!.*ann:pw).*admin.password .* is not found"),
-        ([named({"admin.password": "logn"})], "admin.password of t_a: secret 'logn' is not found"),
         ([named({"admin.page": "none"})], "admin.page of t_a: its stack has no config"),
         ([named({"admin.redirect": "www.a.test"})], "belongs to stack s"),
         ([named({"admin.redirect": "d.test", "redirect": "d.test"})], "name it once"),
