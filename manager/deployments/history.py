@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Sequence
 from msgspec.structs import replace
 
 from common.errors import Invalid
-from common.model.deployment import SUCCEEDED, Deployment
+from common.model.deployment import FAILED, SUCCEEDED, Deployment
 from common.model.extension_labels import SOURCES
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
@@ -135,16 +135,20 @@ def _text(deployment: Deployment) -> str:
 def before_unsuccessful_variables(history: Sequence[Deployment]) -> Deployment | None:
     """Return the last good deployment, if `stack env` has followed it, and nothing has succeeded.
 
-    A value that was set on a failed release may be a good one, so there is none then.
+    A value that was set on a failed release may be a good one, so there is none then. The same
+    holds for one that a release has overtaken.
     """
-    has_set = False
+    has_set = has_released = False
     for deployment, previous in itertools.pairwise(history):
         if deployment.state == SUCCEEDED or deployment.rollback_to:
             break
         if not sets_variables(deployment, previous):
             if has_set:
                 break
+            has_released = True
             continue
+        if has_released and deployment.state != FAILED:
+            break
         has_set = True
         if previous.state == SUCCEEDED:
             return previous

@@ -63,9 +63,9 @@ def image(team):
     return team.web.task_template.container_spec.image
 
 
-def fail_last_deployment(team):
+def fail_last_deployment(team, state=FAILED):
     last = max(deployment.number for deployment in team.store.view().find(Deployment))
-    team.change(Deployment, lambda d: replace(d, state=FAILED) if d.number == last else d)
+    team.change(Deployment, lambda d: replace(d, state=state) if d.number == last else d)
 
 
 @pytest.mark.parametrize("role", ["admin", "deploy"])
@@ -206,6 +206,16 @@ def test_a_failed_release_does_not_make_a_failed_env_set_worth_keeping(team):
     fail_last_deployment(team)
     team.run("stack rollback s")
     assert team.env["LEVEL"] == "info"
+
+
+def test_a_value_that_a_failed_release_has_overtaken_is_worth_keeping(team):
+    release(team, "1")
+    team.run("stack env set s LEVEL=debug")
+    fail_last_deployment(team, state="overtaken")
+    release(team, "2")
+    fail_last_deployment(team)
+    assert "LEVEL goes back" in team.run("stack rollback s", fails=True)
+    assert team.env["LEVEL"] == "debug"
 
 
 def test_undoing_an_env_set_that_has_failed_later_needs_no_yes(team):
