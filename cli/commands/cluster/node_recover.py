@@ -115,9 +115,10 @@ def recover(
     broken = _broken_before(client, _services(restored))
     try:
         watcher.start("POST", f"/shoal/nodes/{home['NodeID']}/recover", query, detach=False)
-    except ServicesNotReady:
+    except ServicesNotReady as error:
         if not broken or _still_wait(client, home, restored):
             raise
+        click.echo(f"Warning: {error}", err=True)
     left = [volume for volume in home["Volumes"] if not volume["To"]]
     needed = [volume for volume in left if not volume.get("Group")]
     short = _services(left)
@@ -146,12 +147,12 @@ def _broken_before(client: Client, restored: Collection[str]) -> set[str]:
     services = client.get("/services")
     stack_of = {one["Spec"]["Name"]: _stack_of(one["Spec"]) for one in services}
     stacks = {stack_of.get(name) for name in restored} - {None}
-    failed = {
+    failed: set[str] = {
         problem["Name"]
         for problem in (client.get("/shoal/problems") if stacks else ())
         if (problem["Kind"], problem["Severity"]) == ("stack", "error")
     }
-    broken = {name for name, stack in stack_of.items() if stack in stacks & failed}
+    broken = {name for stack in failed if stack in stacks for name in _last_changed(client, stack)}
     for service in services:
         name = service["Spec"]["Name"]
         state = (service.get("UpdateStatus") or {}).get("State")
@@ -160,6 +161,12 @@ def _broken_before(client: Client, restored: Collection[str]) -> set[str]:
         if is_stuck and (name in restored or stack_of[name] in stacks):
             broken.add(name)
     return broken
+
+
+def _last_changed(client: Client, stack: str) -> list[str]:
+    """Return the services that the last deployment has changed. It excuses no others."""
+    deployments = client.get(f"/shoal/stacks/{stack}/deployments")["Deployments"]
+    return [one["Name"] for last in deployments[:1] for one in last["Services"] if one["IsChanged"]]
 
 
 def _still_wait(client: Client, home: Home, restored: Iterable[Mapping[str, Any]]) -> bool:

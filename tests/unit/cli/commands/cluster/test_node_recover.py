@@ -14,6 +14,7 @@ from cli.machines import old_machine
 from common.model.extension_labels import STACK
 
 MANAGER, OLD = "ssh://ann@m1:22", "ssh://ann@192.0.2.2:22"
+STEPS = [{"Name": "db", "IsChanged": False}, {"Name": "worker", "IsChanged": True}]
 DATA = {"Name": "data", "Services": ["db"], "BackupAt": "2020-01-01T00:00:00Z", "To": "m3"}
 RECOVER = "node recover m2 --yes"
 RESTORES = [RECOVER, "backup restore --to m3 db", "volume restore --to m3 db"]
@@ -53,6 +54,7 @@ class Machines:
             "routes": [{"Host": "shop.test"}],
             "services": self.services,
             "problems": self.problems,
+            "deployments": {"Deployments": [{"Services": STEPS}]},
         }[path.rpartition("/")[2]]
         return Answer(json.dumps(answer).encode())
 
@@ -190,7 +192,7 @@ def awaited(machines, monkeypatch):
         ("completed", "blog", ["db", "worker"]),
         ("paused", "", ["db"]),
         ("updating", "", ["db"]),
-        ("completed", "shop", []),
+        ("completed", "shop", ["db"]),
     ],
 )
 def test_what_was_broken_before_is_named_and_not_awaited(
