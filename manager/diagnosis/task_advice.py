@@ -18,7 +18,7 @@ from common.model.task import Task, TaskState
 from common.probes import health_rules
 from common.reason_codes import START_OVERDUE, Reason
 from manager.control.chunked_iteration import by_age
-from manager.diagnosis import failure_advice, placement_advice
+from manager.diagnosis import failure_advice, placement_advice, ways_back
 from manager.diagnosis.advice import (
     Advice,
     format_count,
@@ -346,7 +346,7 @@ def explain_task_exit(view: View, service: Service, tasks: Sequence[Task], ended
     elif delays and delays[0] >= LONG_DELAY and slot.latest_task.desired_state is TaskState.READY:
         reasons.append(f"the next task waits for the restart delay of {_seconds(delays[0])}")
         ways += ("if the cause is gone, start it now: " + again,)
-    return Advice(tuple(reasons), ways)
+    return Advice(tuple(reasons), (*ways, *ways_back.of_finished_update(view, service, ended)))
 
 
 def _step(view: View, task: Task) -> str:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from common.model.alert import Incident, IncidentKind, ShortageKind
 from common.model.deployment import Deployment
+from common.model.extension_labels import STACK
 from common.model.service import Service
 from common.model.task import Task
 from common.reason_codes import Reason
@@ -39,6 +40,20 @@ def find(view: View, release: Deployment, service: Service, now: dt.datetime) ->
     of_unchanged = (task for task in tasks if task.service_id in unchanged)
     troubles += filter(None, (_unhealthy_time(task, release, now) for task in of_unchanged))
     return troubles
+
+
+def outages_of_needed(view: View, service: Service) -> list[Incident]:
+    """Return the times in which a service that `service` needs had no task."""
+    stack = service.spec.labels.get(STACK)
+    needed = _needed_services(view, stack, service) if stack else _dependencies(view, service)
+    incidents = (one for id in needed - {service.id} for one in view.find(Incident, subject=id))
+    return [incident for incident in incidents if incident.kind is IncidentKind.NO_TASK]
+
+
+def explains(outage: Incident, crashed_at: dt.datetime) -> bool:
+    """Whether a crash falls into `outage`, of which the leader may have learnt later."""
+    has_begun = outage.start - AFTERMATH <= crashed_at
+    return has_begun and (outage.end is None or crashed_at <= outage.end + AFTERMATH)
 
 
 def evidence_start(troubles: list[Trouble], since: dt.datetime, at: dt.datetime) -> dt.datetime:

@@ -16,12 +16,20 @@ from common.model.extension_labels import DEPENDS_ON, STATEFUL
 from common.model.node import Node, NodeState
 from common.model.service import Service, UpdateConfig
 from common.model.stack import StackSpec
-from common.model.task import ResourceRequirements, Resources, RestartPolicy, Task, TaskState
+from common.model.task import (
+    Placement,
+    ResourceRequirements,
+    Resources,
+    RestartPolicy,
+    Task,
+    TaskState,
+)
 from common.protocol.usage_history import RouteTraffic
 from common.reason_codes import Reason
 from manager.alerts.notifications import ErrorTracker, format_message
 from manager.deployments import history
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.diagnosis.crash_problems import crash_problems
 from manager.diagnosis.deployment_problems import deployment_problems, release_error_problems
 from manager.diagnosis.service_problems import service_problems
 from manager.dispatcher import status_updates
@@ -658,3 +666,77 @@ async def test_a_higher_limit_ends_the_advice_to_go_back(site, version, is_over)
     await site.cluster.api.services.update(jobs.id, jobs.version.index, spec)
     await asyncio.sleep(120)
     assert (site.problems() == []) == is_over
+
+
+async def update_by_hand(site, version, **fields):
+    jobs = site.cluster.api.services.get("s_jobs")
+    container = replace(jobs.spec.task_template.container_spec, image=f"jobs:{version}")
+    task = replace(jobs.spec.task_template, container_spec=container, **fields)
+    spec = replace(jobs.spec, task_template=task)
+    await site.cluster.api.services.update(jobs.id, jobs.version.index, spec)
+
+
+def service_findings(site):
+    snapshot = ClusterSnapshot(site.cluster.store.view(), LoopClock().now())
+    return [*service_problems(snapshot), *crash_problems(snapshot)]
+
+
+def advised_rollbacks(site):
+    parts = (part for problem in service_findings(site) for part in problem.remedy_parts)
+    return {part.text for part in parts if "rollback" in part.command}
+
+
+async def record(site, kind, name, start, end):
+    id = site.cluster.api.services.get(name).id
+    await site.cluster.put(Incident(id=f"{id}.1", kind=kind, subject=id, start=start, end=end))
+
+
+@pytest.mark.parametrize(("second", "flags"), [(2, "--to 1 "), (3, "")])
+async def test_two_broken_updates_are_both_taken_back(site, second, flags):
+    await site.deploy(1)
+    site.programs[f"jobs:{second}"] = Program(ends_s=1)
+    await update_by_hand(site, 2)
+    await update_by_hand(site, second, placement=Placement(constraints=("node.labels.a!=b",)))
+    await asyncio.sleep(20)
+    assert advised_rollbacks(site) == {f"shoal service rollback {flags}s_jobs"}
+    if flags:
+        jobs = site.cluster.api.services.get("s_jobs")
+        await site.cluster.api.services.update(
+            jobs.id, jobs.version.index, jobs.spec, rollback_to=1
+        )
+        await asyncio.sleep(120)
+        assert (site.cluster.serving("jobs"), service_findings(site)) == (["jobs:1"], [])
+
+
+async def test_a_revision_that_crashed_until_its_end_is_skipped(site):
+    await site.deploy(1)
+    site.programs |= {"jobs:2": Program(ends_s=100), "jobs:3": Program(ends_s=1)}
+    await update_by_hand(site, 2)
+    await asyncio.sleep(110)
+    now = LoopClock().now() - dt.timedelta(seconds=5)
+    await record(site, IncidentKind.TASK_FAILED, "s_jobs", now, now)
+    await update_by_hand(site, 3)
+    await asyncio.sleep(20)
+    assert advised_rollbacks(site) == {"shoal service rollback --to 1 s_jobs"}
+
+
+@pytest.mark.parametrize(("ends_s", "is_blamed"), [(100, True), (700, False)])
+async def test_an_update_by_hand_that_crashes_after_its_watch_is_told_to_go_back(
+    site, ends_s, is_blamed
+):
+    await site.deploy(1)
+    site.programs["jobs:2"] = Program(ends_s=ends_s)
+    await update_by_hand(site, 2)
+    await asyncio.sleep(3.5 * ends_s)
+    assert [problem.text for problem in service_findings(site)] == ["its tasks keep failing"]
+    assert advised_rollbacks(site) == ({"shoal service rollback s_jobs"} if is_blamed else set())
+
+
+@pytest.mark.parametrize(("back_s", "is_over"), [(60, True), (None, False), (200, False)])
+async def test_crashes_are_over_when_the_database_is_back(site, back_s, is_over):
+    start = LoopClock().now()
+    await site.deploy(1, Program(ends_s=100, times=3), labels={DEPENDS_ON: "s_db"})
+    await asyncio.sleep(380 - (LoopClock().now() - start).total_seconds())
+    end = back_s and LoopClock().now() - dt.timedelta(seconds=back_s)
+    await record(site, IncidentKind.NO_TASK, "s_db", start, end)
+    assert (service_findings(site) == []) == is_over

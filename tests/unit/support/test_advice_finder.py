@@ -64,6 +64,9 @@ TESTS = {
     f"{_DIAGNOSIS}test_job_problems.py::test_each_way_out_ends_the_problem_of_a_job": (
         "service update --schedule-overlap",
     ),
+    "sim/test_crashing_releases.py::test_two_broken_updates_are_both_taken_back": (
+        "service rollback --to",
+    ),
     f"{_RARE}the_command_ends_its_problem": (
         "certificate disable",
         "service update --label-rm",

@@ -38,8 +38,7 @@ def _cause_mishap(site: Site, trouble: str) -> None:
         case "constraint":
             _update_worker(site, "--constraint-add", f"node.labels.{site.name}==yes")
         case "hand-edit":
-            # On a busy computer, the crash would come after the short watch of the compose file.
-            _update_worker(site, "--env-add", "FAULT=worker-crash", "--update-monitor", "1m")
+            _update_worker(site, "--env-add", "FAULT=worker-crash")
         case "db-crashes":
             site.send(f"crash={_DOWN_S * patience():.0f}")
             _wait_for_crashes(site, "db", 1)
