@@ -257,7 +257,7 @@ def _roll_back(
     """Return to the previous spec, and say so if that undoes only a scaling."""
     spec, previous = found["Spec"], found.get("PreviousSpec")
     note = ""
-    if previous and previous != spec and previous | {"Mode": spec["Mode"]} == spec:
+    if previous and previous != spec and previous | {"Mode": spec.get("Mode")} == spec:
         note = "this undoes only the last change, that of the number of tasks"
         now, *earlier = client.get(f"/services/{found['ID']}/history")
         if earlier and now["Cause"] == "update":
