@@ -18,7 +18,7 @@ from common.reason_codes import Reason
 @click.argument("names", metavar="STACK...", nargs=-1, required=True)
 @pass_client
 def inspect(client: Client, output: str, names: tuple[str, ...]) -> None:
-    """Show what a stack remembers, and what Shoal has guessed for it.
+    """Show what a stack remembers, and what Shoal has guessed.
 
     Each line has its source, and what overrides it: a flag of `stack deploy`, a key or label in the
     compose file, or a command. The values of variables and secrets are never shown.
