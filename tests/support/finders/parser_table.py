@@ -300,8 +300,8 @@ PARSERS = {
         "autoscale=1-5\nautoscale.cpu=70%\npublish.at=10.0.0.0/8",
     ]),
     "cron": Parser(cron.parse, ["*/5 1-3,7 * jan mon-fri", "@daily"], steps_per_byte=200),
-    "route": Parser(functools.partial(route_label.parse.__wrapped__, "x"), ["a.test:80,b/c:9"]),
-    "redirect": Parser(functools.partial(route_label.parse_hosts, "x"), ["www.a.test,*.b.test"]),
+    "route": Parser(functools.partial(route_label.parse.__wrapped__, "x"), ["a.test:80,n=b/c:9"]),
+    "redirect": Parser(route_label.parse_hosts, ["www.a.test,*.b.test"], errors=(ValueError,)),
     "constraint": Parser(constraint.parse, ["node.labels.a == b", "node.ip != 10.0.0.0/8"]),
     "name_filter": Parser(
         lambda text: list_filters.name_matches(text, "a" * 40 + "_web.1"),
