@@ -169,6 +169,10 @@ class World:
         """
         with contextlib.suppress(ApiError):
             self.api.delete("/services/blog_gate")
+        # A holder's other stack may use a secret of shop, and so rightly prevent its removal.
+        for name in OWN_STACKS[1:]:
+            for found in self.api.get("/services", filters={"label": [f"{labels.STACK}={name}"]}):
+                self.api.delete(f"/services/{found['ID']}")
         for name in OWN_STACKS:
             with contextlib.suppress(ApiError):  # there is none yet, or a holder has removed it
                 self.api.delete(f"/shoal/stacks/{name}")
