@@ -122,6 +122,8 @@ def test_a_long_job_is_named_while_the_command_waits_for_it(cluster, deploy):
 
 
 def test_an_ordinary_release_prints_at_most_six_lines(cluster, deploy):
+    # Until somebody decides about certificates, a warning rightly asks for that.
+    cluster.machines[0].api.post("/shoal/acme/disable")
     (sources := cluster.directory / "app").mkdir()
     (sources / "Dockerfile").write_text("FROM greedy:1\nCOPY code /code\n")
     for release in (1, 2):
