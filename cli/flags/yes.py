@@ -9,7 +9,7 @@ _KEY = "shoal.yes"
 
 
 def yes_option(help: str = "Do not ask for confirmation.") -> Callable[[Any], Any]:
-    """Return --yes for a command whose questions come from other modules; see `is_yes_given`."""
+    """Return the option --yes. Prompts read it with `is_yes_given`, not as a parameter."""
     return click.option(
         "-y", "--yes", is_flag=True, expose_value=False, callback=_remember, help=help
     )

@@ -390,7 +390,7 @@ def show_object_changes(
     With `verbose`, the fields are those of the API, with their values and digests.
     """
     changes = (part for part in parts if part["Action"] != "keep")
-    # The files of one path can take several secrets.
+    # A large mounted directory is stored as several secrets, but gets only one line.
     shown = dict.fromkeys(_describe_change(part, verbose=verbose) for part in changes)
     for line in shown:
         print_wrapped(line)

@@ -22,7 +22,7 @@ OFF = "off"
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The options of a route. Managers evaluate these fields, and proxies get `settings` as is."""
+    """The options of a route. Managers apply most; `settings` goes to the proxies unchanged."""
 
     cert: str = ""  # the secret with the certificate; "": one by ACME
     redirect: tuple[str, ...] = ()  # the hosts whose clients are sent to the route's host

@@ -283,7 +283,7 @@ def _reach_home(view: View, service: Service, known: list[VolumeLocation]) -> Wo
 
 
 def _restore_elsewhere(view: View, service: Service, known: list[VolumeLocation]) -> Words:
-    """Return how `service` goes on from backups without the node of `known`, or ""."""
+    """Return the advice for restoring the volumes in `known` on another node, or ""."""
     node_id, names = known[0].node_id, [at.volume for at in known]
     for name in names:
         if spare_volumes.find_owner(view, name) and remedies.can_restore(view, service, name):

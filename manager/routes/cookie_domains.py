@@ -10,7 +10,7 @@ _COUNTRY_SUFFIX = re.compile(r"\.(ac|co|com|edu|gov|ne|net|or|org)\.[a-z]{2}$")
 
 
 def cookie_domains(hosts: Iterable[str]) -> dict[str, str]:
-    """Return the longest domain that each host has in common with its relatives, if it has any.
+    """Map hosts that share a parent domain to the longest such domain, for a cookie's Domain.
 
     That can be a public suffix such as duckdns.org. `worker/proxy/sticky_rules.py` copes with it.
     """

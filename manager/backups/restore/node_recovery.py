@@ -130,7 +130,7 @@ class NodeRecovery:
         return volumes
 
     def _blocked(self, group: RecoveryGroup) -> list[WaitingVolume]:
-        """Return the volumes of a group in which some have no backup."""
+        """Return the volumes of `group`, which are not restored because some have no backup."""
         blockers = group.blockers(self._may_be_empty)
         beside = f"its services also need {', '.join(blockers)}"
         return [

@@ -156,7 +156,7 @@ def _linked_volumes(view: View, node_id: str, service: Service, volume: str) -> 
     linked = [name for name in waited if spare_volumes.find_owner(view, name) is None]
     if not service.spec.mode.is_job:
         return linked
-    # A job's volume without a backup is no reason to keep a site down.
+    # A volume that only a job needs, and that has no backup, must not block the restore.
     saved = [name for name in linked if _is_saved(view, node_id, name)]
     return saved if volume in saved else []
 
