@@ -318,7 +318,7 @@ class TaskStatus(Model, frozen=True, kw_only=True):
     anonymous_volumes: dict[str, str] = {}
     # Paths in the container at which the application's file was kept instead of the project's
     kept_files: tuple[str, ...] = ()
-    # See common/probes/listening_ports.py. None: not known. Managers before 0.7.0 drop it, so it is
+    # See common/health/listening_ports.py. None: not known. Managers before 0.7.0 drop it, so it is
     # sent again.
     listening_ports: tuple[int, ...] | None = None
     # For how long it was running, if it has ended. Managers before 0.6.0 drop it.
@@ -416,8 +416,8 @@ class Task(Object, frozen=True, kw_only=True):
     leaving: bool = False  # the task will move to another node, to balance the load
     start_after: dt.datetime | None = None  # a READY task waits until this time (restart delay)
     new_directories: tuple[str, ...] = ()  # sources of bind mounts that its node may create
-    health_rule: str = ""  # see common/probes/health_rules.py
-    awaited_ports: tuple[int, ...] = ()  # see common/probes/listening_ports.py
+    health_rule: str = ""  # see common/health/health_rules.py
+    awaited_ports: tuple[int, ...] = ()  # see common/health/listening_ports.py
     stops_first: bool = False  # its predecessor does, see manager/orchestrator/tight_updates.py
     keeps_volumes: bool = False  # see common/volumes/anonymous_volumes.py
     is_preview: bool = False  # its stack expires; set only in the copy that its node gets

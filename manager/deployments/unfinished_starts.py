@@ -4,11 +4,11 @@ The entry points of databases set up only an empty directory. So the successor o
 serve what it finds, with half of the tables.
 """
 
+from common.health import health_rules
 from common.model.deployment import DATA, Loss
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.probes import health_rules
 from common.reason_codes import Reason
 from manager.orchestrator.reconcile_state import should_run, slot_key
 from manager.queries.stacks import stack_objects

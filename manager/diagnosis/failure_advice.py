@@ -3,13 +3,13 @@
 import re
 from collections.abc import Iterable
 
+from common.health import health_rules
 from common.model.extension_labels import STACK
 from common.model.node import Node
 from common.model.remedy import OR, Words, command, guess, shell_command
 from common.model.routes import is_proxy_task
 from common.model.service import Service
 from common.model.task import SECOND, Task, TaskState
-from common.probes import health_rules
 from common.reason_codes import Reason
 from manager.diagnosis.advice import format_names, service_update_command
 from manager.diagnosis.placement_advice import dynamic_ports_remedy

@@ -6,12 +6,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from common.health.listening_ports import DEBUGGER_PORTS
 from common.model import route_label, routes
 from common.model.node import Node, NodeState
 from common.model.remedy import Words, command
 from common.model.service import Service
 from common.model.task import Task
-from common.probes.listening_ports import DEBUGGER_PORTS
 from common.protocol.port_checks import CLOSED, STALLED, UNREACHABLE, PortFault
 from common.protocol.problem import Problem
 from common.reason_codes import Reason

@@ -9,13 +9,13 @@ import shlex
 from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 
+from common.health import health_rules
 from common.model import extension_labels, route_label
 from common.model.network import Network
 from common.model.node import Node, NodeState
 from common.model.remedy import OR, Words, command, guess, join_remedies
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.probes import health_rules
 from common.reason_codes import START_OVERDUE, Reason
 from manager.control.chunked_iteration import by_age
 from manager.diagnosis import failure_advice, placement_advice, ways_back

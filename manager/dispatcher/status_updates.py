@@ -14,8 +14,8 @@ from itertools import islice
 
 import msgspec
 
+from common.health.listening_ports import PORTS_MAX
 from common.model.task import Task, TaskState, TaskStatus
-from common.probes.listening_ports import PORTS_MAX
 from common.protocol import validate_agent_reports
 from common.protocol.dispatcher import StatusReport
 from common.protocol.timeouts import GATHER_S

@@ -5,12 +5,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from msgspec.structs import replace
 
 from common.byte_sizes import format_bytes
+from common.health import health_rules
 from common.model import extension_labels
 from common.model.caller_context import non_admin_caller
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume import DatabaseFiles
-from common.probes import health_rules
 from common.volumes.service_kind import writable_directories
 from manager.api.volume_homes import VolumeHomeInfo
 from manager.deployments.version_changes import recorded_databases

@@ -3,9 +3,9 @@
 import datetime as dt
 from collections.abc import Sequence
 
+from common.health import boot_watch
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.probes import boot_watch
 from common.reason_codes import Reason
 from manager.orchestrator.reconcile_state import should_run, unexpired_deadline
 from manager.specs.long_running_services import must_keep_running

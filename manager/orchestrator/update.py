@@ -30,11 +30,11 @@ from collections.abc import Callable, Iterable, Iterator
 from msgspec.structs import replace
 
 from common.errors import ShoalError
+from common.health import health_rules
 from common.model.network import ON_EVERY_NODE, Network
 from common.model.node import NodeState
 from common.model.service import Service, ServiceSpec, UpdateStatus
 from common.model.task import Task, TaskState
-from common.probes import health_rules
 from common.reason_codes import (
     NO_CAUSE,
     START_FAILED,

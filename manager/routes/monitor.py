@@ -23,13 +23,13 @@ from msgspec.structs import replace
 
 from common.clock import Clock
 from common.errors import NotLeader
+from common.health.listening_ports import DEBUGGER_PORTS
 from common.model import routes
 from common.model.caller_context import acting_as
 from common.model.deployment import Deployment
 from common.model.extension_labels import ROUTE, STACK
 from common.model.node import Node
 from common.model.service import Service, ServiceBaseline
-from common.probes.listening_ports import DEBUGGER_PORTS
 from common.protocol.problem import HttpsProblem
 from common.waiting import wait_for_event
 from manager.routes import baselines, maintenance, port_pages, status, traffic_history

@@ -1,9 +1,9 @@
-"""Chooses the ports that a new task has to open (`common/probes/listening_ports.py`)."""
+"""Chooses the ports that a new task has to open (`common/health/listening_ports.py`)."""
 
+from common.health import boot_watch
+from common.health.listening_ports import DEBUGGER_PORTS
 from common.model.service import Service
 from common.model.task import Task
-from common.probes import boot_watch
-from common.probes.listening_ports import DEBUGGER_PORTS
 from manager.control.chunked_iteration import by_age
 from manager.store.view import View
 

@@ -1,13 +1,13 @@
-"""Chooses what its health check means for a task (`common/probes/health_rules.py`).
+"""Chooses what its health check means for a task (`common/health/health_rules.py`).
 
 The choice is not part of the spec, so that it never makes a task outdated.
 """
 
+from common.health import health_rules
 from common.model.cluster import Cluster
 from common.model.deployment import Deployment
 from common.model.service import Service
 from common.model.task import Task
-from common.probes import health_rules
 from common.reason_codes import Reason
 from common.release_versions import is_older
 from common.volumes.service_kind import ServiceRole, classify_service

@@ -11,12 +11,12 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
+from common.health import health_rules
 from common.model.deployment import DeploymentStep
 from common.model.extension_labels import STACK
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskSpec, TaskState
-from common.probes import health_rules
 from common.readiness_verdict import VerdictState
 from common.reason_codes import UPDATE_HELD, Reason
 from manager.control.chunked_iteration import by_age

@@ -9,13 +9,13 @@ import datetime as dt
 from collections.abc import Collection, Iterator, Sequence
 
 from common.clock import Clock
+from common.health.listening_ports import DEBUGGER_PORTS
 from common.model import routes
 from common.model.deployment import Deployment
 from common.model.extension_labels import ROUTE, STACK
 from common.model.service import Service
 from common.model.task import Task
 from common.probes import http_probe
-from common.probes.listening_ports import DEBUGGER_PORTS
 from common.readiness_verdict import Verdict, VerdictState
 from manager.routes import baselines, port_status
 from manager.routes.listing import service_routes

@@ -4,10 +4,10 @@ import dataclasses
 import datetime as dt
 from collections.abc import Iterable, Iterator, Sequence
 
+from common.health import listening_ports
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.probes import listening_ports
 from common.reason_codes import Reason
 from manager.orchestrator.reconcile_state import node_is_down, should_run, slot_key
 from manager.specs import defaults

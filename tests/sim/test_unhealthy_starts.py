@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.errors import Conflict
+from common.health.health_rules import AWAITED, COMPOSE, WORKER
 from common.model.deployment import DeploymentRequest, RollbackRequest
 from common.model.extension_labels import DEPENDS_ON, STACK, STATEFUL
 from common.model.mounts import Mount
@@ -19,7 +20,6 @@ from common.model.task import (
     Task,
     TaskState,
 )
-from common.probes.health_rules import AWAITED, COMPOSE, WORKER
 from common.reason_codes import Cause, Reason
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.service_problems import service_problems

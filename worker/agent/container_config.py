@@ -11,6 +11,7 @@ import msgspec
 
 from common.docker.privileges import security_options
 from common.errors import Forbidden, Invalid, NotSupported
+from common.health import health_rules
 from common.model import routes
 from common.model.container import ContainerCreate, DeviceMapping, HostConfig, LogConfig
 from common.model.extension_labels import STACK
@@ -34,7 +35,6 @@ from common.model.task_template import (
     shared_render_budget,
 )
 from common.oom_scores import STATEFUL_SCORE, TASK_SCORE
-from common.probes import health_rules
 from common.volumes.image_settings import ImageSettings
 from common.volumes.service_kind import classify
 from common.whole_numbers import is_whole_number

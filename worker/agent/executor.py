@@ -21,12 +21,12 @@ from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.config import GenericResourceConfig
 from common.cpu_offload import run_cpu_bound
 from common.errors import Conflict, NotFound, ShoalError
+from common.health.boot_watch import CpuSample
+from common.health.listening_ports import Listeners
 from common.model import project_mounts, route_label, routes
 from common.model.node import NodeDescription
 from common.model.task import PortConfig, PortStatus, Task
 from common.model.task_template import estimate_render_cost
-from common.probes.boot_watch import CpuSample
-from common.probes.listening_ports import Listeners
 from common.protocol.api_socket import SOCKET
 from common.protocol.dispatcher import LogLine, LogRequest
 from common.protocol.exec import BackupDownload, ExecRequest

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from common.asyncio_tasks import read_in_thread
+from common.health.listening_ports import Listeners, lasting
 from common.model.task import PortConfig
 from common.probes import half_open
 from common.probes.http_probe import RESPONSE_S
-from common.probes.listening_ports import Listeners, lasting
 from common.protocol.port_checks import (
     CLOSED,
     FAULTS_MAX,

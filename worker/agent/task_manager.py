@@ -20,10 +20,10 @@ from common import volume_wait_status
 from common.asyncio_tasks import race
 from common.clock import Clock
 from common.errors import PortTaken, ShoalError, Unavailable, describe_error, error_reason_code
+from common.health import boot_watch, health_rules, listening_ports
+from common.health.boot_watch import BootWatch
 from common.model.extension_labels import ROUTE
 from common.model.task import ContainerStatus, Task, TaskState, TaskStatus
-from common.probes import boot_watch, health_rules, listening_ports
-from common.probes.boot_watch import BootWatch
 from common.protocol.timeouts import retry_backoff
 from common.reason_codes import NO_CAUSE, NODE_MEMORY, Cause, Reason
 from common.volumes import anonymous_volumes

@@ -16,8 +16,8 @@ import enum
 import msgspec
 from msgspec.structs import replace
 
+from common.health import health_rules
 from common.model.task import PortStatus, Task, TaskState, TaskStatus
-from common.probes import health_rules
 from common.reason_codes import Reason
 from worker.engine.config.oom_messages import OUT_OF_MEMORY
 

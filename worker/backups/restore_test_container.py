@@ -9,9 +9,9 @@ from pathlib import Path
 from msgspec.structs import asdict, replace
 
 from common.errors import Conflict
+from common.health.health_rules import LATE_CHECK_LABEL
 from common.model.container import ContainerCreate, HostConfig, LogConfig
 from common.model.mounts import Mount
-from common.probes.health_rules import LATE_CHECK_LABEL
 from worker.engine.config.container_settings import HOST_GATEWAY
 from worker.engine.health import is_checked_late
 from worker.engine.model.container import ContainerRecord, MountPoint

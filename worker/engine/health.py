@@ -21,9 +21,9 @@ from typing import NamedTuple
 from common.asyncio_tasks import read_in_thread
 from common.clock import Clock
 from common.errors import ShoalError, Unavailable
+from common.health.health_rules import LATE_CHECK_LABEL
 from common.model.mounts import Mount
 from common.model.task import SECOND, ContainerSpec, HealthConfig
-from common.probes.health_rules import LATE_CHECK_LABEL
 from common.volumes.service_kind import classify
 from worker.background_tasks import BackgroundTasks
 from worker.engine.concurrency_limit import ConcurrencyLimit

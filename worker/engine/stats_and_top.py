@@ -15,7 +15,7 @@ from typing import Any
 
 from common import subprocesses
 from common.errors import Invalid, NotSupported
-from common.probes.boot_watch import CpuSample
+from common.health.boot_watch import CpuSample
 from worker.engine.inspect import format_time
 from worker.runtime.cgroups import CgroupUsage, Hierarchy
 from worker.runtime.cgroups.machine_memory import machine_memory

@@ -7,7 +7,7 @@ from typing import Any
 from common.asyncio_tasks import read_in_thread
 from common.clock import Clock
 from common.errors import Conflict
-from common.probes.boot_watch import CpuSample
+from common.health.boot_watch import CpuSample
 from worker.engine import stats_and_top
 from worker.engine.container_table import ContainerTable
 from worker.engine.container_usage import ContainerUsage, RunningContainer, measure_usage

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.disk.remove_tree import remove_tree
 from common.errors import ShoalError
+from common.health import health_rules
 from common.model import routes
 from common.model.task import Task
-from common.probes import health_rules
 from worker.engine import task_journals
 from worker.engine.model.container import Container
 

@@ -13,11 +13,11 @@ from typing import Any
 import msgspec
 
 from common.errors import Conflict, NotFound, ShoalError, Unavailable
+from common.health.boot_watch import CpuSample
+from common.health.listening_ports import Listeners
 from common.model.node import NodeDescription
 from common.model.task import Task
 from common.model.task_template import build_template_context, expand
-from common.probes.boot_watch import CpuSample
-from common.probes.listening_ports import Listeners
 from common.protocol.dispatcher import LogLine, LogRequest
 from common.protocol.endpoint_table import NetworkChange, NetworkItem, entry_key, table_digest
 from common.protocol.exec import ExecRequest

@@ -7,12 +7,12 @@ import pytest
 from msgspec.structs import replace
 
 from cli.client import registry_auth
+from common.health import health_rules
 from common.model.deployment import RUNNING, Deployment
 from common.model.network import Network
 from common.model.service import AnonymousVolume, RouteMaintenance, ServiceBaseline
 from common.model.stack import Stack
 from common.model.task import Task
-from common.probes import health_rules
 from manager.orchestrator.kept_volumes import with_anonymous_volumes
 from manager.orchestrator.lasting_hostname import name_task
 from manager.routes import baselines, maintenance

@@ -5,9 +5,9 @@ import datetime as dt
 import pytest
 from msgspec.structs import replace
 
+from common.health.listening_ports import lasting
 from common.model.base import Version
 from common.model.task import ContainerSpec, PortConfig, Task, TaskState
-from common.probes.listening_ports import lasting
 from manager.scheduler.awaited_ports import choose_awaited_ports
 from manager.verdicts.task_waits import closed_port_warnings
 from tests.support import build

@@ -7,12 +7,12 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from common.health.boot_watch import CpuSample
+from common.health.health_rules import COMPOSE, WORKER
+from common.health.listening_ports import Listeners
 from common.model.base import Version
 from common.model.mounts import Mount
 from common.model.task import ContainerSpec, PortConfig, TaskState
-from common.probes.boot_watch import CpuSample
-from common.probes.health_rules import COMPOSE, WORKER
-from common.probes.listening_ports import Listeners
 from common.protocol.timeouts import WORK_S
 from common.reason_codes import Reason
 from manager.dispatcher.status_updates import store_statuses

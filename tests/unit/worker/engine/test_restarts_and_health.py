@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from common.errors import Unavailable
+from common.health.health_rules import AWAITED, COMPOSE, LATE_CHECK_LABEL
 from common.model.container import ContainerCreate, HostConfig, RestartPolicy
 from common.model.mounts import Mount
 from common.model.node import NodeDescription
@@ -22,7 +23,6 @@ from common.model.task import (
     TaskState,
     TaskStatus,
 )
-from common.probes.health_rules import AWAITED, COMPOSE, LATE_CHECK_LABEL
 from tests.support.fakes.fake_shim import Kept, NoNetworks, fake_engine
 from worker.agent.container_config import container_create_args
 from worker.backups.restore_test_container import restore_test_config

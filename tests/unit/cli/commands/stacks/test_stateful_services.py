@@ -7,13 +7,13 @@ import pytest
 from msgspec.structs import replace
 
 from cli.client.errors import ApiError
+from common.health import health_rules
 from common.model.cluster import Cluster
 from common.model.deployment import FAILED, Deployment
 from common.model.network import Network
 from common.model.service import Service
 from common.model.task import ContainerSpec, ContainerStatus, Task, TaskState, TaskStatus
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord
-from common.probes import health_rules
 from common.reason_codes import Cause, Reason
 from common.volumes import database_table
 from common.volumes.image_settings import ImageSettings

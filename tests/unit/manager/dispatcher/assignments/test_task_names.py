@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from common.health import health_rules
 from common.model.node import Node, NodeState
 from common.model.service import Endpoint, Service, VirtualIP
 from common.model.task import (
@@ -14,7 +15,6 @@ from common.model.task import (
     TaskState,
     TaskStatus,
 )
-from common.probes import health_rules
 from common.protocol.dispatcher import Assign, decode_to_agent, encode
 from common.protocol.endpoint_table import IngressBackend
 from manager.dispatcher.assignments.assignments import Assignments
