@@ -187,10 +187,10 @@ def find_runaways(
 ) -> list[Growth]:
     """Return those of `growers` to stop, with what they took lately. Replicas count together."""
     now = samples[-1]
-    first = _first_sizes([sample for sample in samples if now.at - sample.at <= RUNAWAY_S])
+    least = _smallest_sizes([sample for sample in samples if now.at - sample.at <= RUNAWAY_S])
     by_service: dict[str, list[Growth]] = {}
     for grower in growers:
-        taken = _growth(grower.writer, writers, first, now, inodes=inodes).amount
+        taken = _growth(grower.writer, writers, least, now, inodes=inodes).amount
         by_service.setdefault(grower.writer.service_id, []).append(grower._replace(amount=taken))
     largest = max(by_service.values(), key=total, default=[])
     return largest if level.is_runaway(total(largest), measuring_s) else []
@@ -200,15 +200,17 @@ def total(growths: Sequence[Growth]) -> int:
     return sum(growth.amount for growth in growths)
 
 
-def _first_sizes(samples: Sequence[Sample]) -> Sample:
-    """Return the first sample, with the first known size of each mount that came later."""
-    sizes = {
-        place: size
-        for sample in reversed(samples)
-        for place, size in sample.sizes.items()
-        if size is not None and (place.kind != OWN_FILES or place in samples[0].sizes)
-    }
-    return samples[0]._replace(sizes=sizes)
+def _smallest_sizes(samples: Sequence[Sample]) -> Sample:
+    """Return the first sample, with the smallest size that each place has had since.
+
+    Files that were deleted meanwhile, as after an earlier stop, must not hide new ones.
+    """
+    known: dict[Place, list[int]] = {}
+    for sample in samples:
+        for place, size in sample.sizes.items():
+            if size is not None and (place.kind != OWN_FILES or place in samples[0].sizes):
+                known.setdefault(place, []).append(size)
+    return samples[0]._replace(sizes={place: min(sizes) for place, sizes in known.items()})
 
 
 def places_to_scan(writers: Sequence[Writer], before: Sample, now: Sample) -> set[Place]:

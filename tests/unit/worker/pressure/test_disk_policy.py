@@ -1,5 +1,6 @@
 """Checks when a disk counts as short, and who is blamed for it."""
 
+from itertools import accumulate, pairwise
 from pathlib import Path
 
 import pytest
@@ -73,14 +74,16 @@ def test_a_volume_with_too_many_files_is_scanned_before_its_task_is_blamed() -> 
 def runaways(free_mb: int, course: list[tuple[float, int]], replicas: int = 1) -> int:
     """Return how many replicas are stopped. At each time, their volume has so many megabytes."""
     writers = [writer(f"web.{slot}", UPLOADS) for slot in range(replicas)]
+    sizes = [size for _, size in course]
+    added = (max(new - old, 0) for old, new in pairwise([0, *sizes]))
     samples = [
         Sample(
-            (free_mb + course[-1][1] - size) * MB,
+            (free_mb + sizes[-1] - size) * MB,
             {UPLOADS: size * MB},
-            {each.id: size * MB // replicas for each in writers},
+            {each.id: written * MB // replicas for each in writers},
             at,
         )
-        for at, size in course
+        for (at, size), written in zip(course, accumulate(added), strict=True)
     ]
     level = Level(free_mb * MB, 1000 * MB)
     growers = disk_policy.find_growers(writers, samples[-2], samples[-1], inodes=False)
@@ -100,6 +103,9 @@ def runaways(free_mb: int, course: list[tuple[float, int]], replicas: int = 1) -
         (300, [(0, 0), (10, 1500), (11, 1700)], False),  # a dump that fits
         (5, [(0, 0), (3000, 1900), (3200, 1950)], False),  # slow growth, to the very end
         (200, [(0, 0), (400, 1700), (500, 1750)], False),  # the dump is old data by now
+        (240, [(0, 1750), (60, 0), (70, 1700), (71, 1750)], True),  # again, after a clean-up
+        (300, [(0, 1700), (60, 0), (70, 1500), (71, 1700)], False),  # a dump that fits again
+        (5, [(0, 1900), (60, 1800), (70, 1850), (71, 1900)], False),  # a cache that turns over
     ],
 )
 def test_only_a_runaway_is_stopped(
