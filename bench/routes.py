@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.delay_relay import DelayRelay
-from common.model.routes import NODE_HAPROXY, PROXY
+from common.model.proxy_network import NODE_HAPROXY, PROXY
 from lab import release, routes
 from lab.api import wait_until
 from lab.cluster import Cluster

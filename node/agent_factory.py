@@ -11,7 +11,7 @@ from common.clock import Clock
 from common.config import DaemonConfig
 from common.csi.client import CSIPlugins
 from common.model.node import NodeDescription, TLSInfo
-from common.model.routes import NETWORK_ID
+from common.model.proxy_network import NETWORK_ID
 from common.model.task import Task
 from common.protocol.exec import BackupDownload
 from common.protocol.layer_peers import ImagePeer

@@ -27,7 +27,7 @@ from cli.host_check.facts import (
 from common.disk import disk_space, usage_breakdown
 from common.disk.mount_table import find_containing_mount, read_mounts
 from common.host import architecture, haproxy, port_owners, restic
-from common.model import routes
+from common.model import proxy_network
 
 _SYSCTLS = (
     "user.max_net_namespaces",
@@ -230,7 +230,7 @@ def find_drop_chains(listed: str) -> tuple[ForwardDropChain, ...]:
 
 def _ports(settings: DaemonSettings) -> Iterator[UsedPort]:
     wanted = {("tcp", settings.listen_port), ("udp", settings.data_path_port)}
-    wanted |= {("tcp", number) for number in routes.PORTS}
+    wanted |= {("tcp", number) for number in proxy_network.PORTS}
     for (protocol, number), program in port_owners.find_owners(wanted).items():
         yield UsedPort(number, protocol, program)
 

@@ -9,7 +9,7 @@ from cli.host_check import firewall_chains
 from cli.host_check.facts import DiskFacts, FirewallFacts, HostFacts, UsedPort
 from common.disk import usage_breakdown
 from common.host import firewall_forwarding, haproxy
-from common.model import routes
+from common.model import proxy_network
 
 Level = Literal["error", "warning", "ok"]
 
@@ -386,7 +386,7 @@ def _routes(facts: HostFacts) -> Iterator[Problem]:
         text = f"HAProxy {facts.haproxy} is too old for routes; install 2.6, or name an image"
         yield "warning", text, ()
     for number, protocol, program in _foreign_ports(facts):
-        if protocol == "tcp" and number in routes.PORTS:
+        if protocol == "tcp" and number in proxy_network.PORTS:
             who = program or "another program"
             yield "warning", f"{number}/tcp is used by {who}: this node cannot serve routes", ()
 

@@ -9,7 +9,8 @@ import click
 
 from cli.client.client import Client
 from cli.output import format as fmt
-from common.model.routes import CHECK_OFF, NO_RESPONSE, NO_TASK, PROXY, health_check_path
+from common.model.proxy_network import PROXY
+from common.model.routes import CHECK_OFF, NO_RESPONSE, NO_TASK, health_check_path
 
 _SCHEMES = ("http", "https")
 

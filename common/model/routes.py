@@ -1,17 +1,5 @@
-"""The names of the service and the network that carry the requests of routes."""
+"""What proxies, managers and the command agree on about the requests of routes."""
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:  # daemons outside a cluster load this module, but no model of tasks
-    from common.model.task import Task
-
-PROXY = "shoal-proxy"  # name of the global service that runs HAProxy
-PORTS = (80, 443)
-NODE_HAPROXY = "node.invalid/haproxy:1"  # an empty image; the node's own program is mounted
-NETWORK_NAME = "shoal-routes"
-NETWORK_ID = "shoalroutes00000000000000"  # fixed, so that each part knows the network by its id
-# On that network, only the MAC addresses of proxies begin like this. Tasks accept no other sender.
-PROXY_MAC = "02:53"
 # A header of the proxy's own answers, and its values
 MARK = "Shoal-Proxy"
 NO_ROUTE, NO_TASK, NO_RESPONSE = "no-route", "no-task", "no-response"
@@ -37,10 +25,3 @@ def health_check_path(prefix: str, check: str) -> str:
     if check in ("", CHECK_OFF):
         return prefix or "/"
     return check if f"{check.partition('?')[0]}/".startswith(f"{prefix}/") else prefix + check
-
-
-def is_proxy_task(task: "Task") -> bool:
-    """Whether `task` is a proxy. The name is not enough: it was free in earlier releases."""
-    return task.service_annotations.name == PROXY and any(
-        attachment.target == NETWORK_ID for attachment in task.spec.networks
-    )

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import click
 
-from common.model.routes import NETWORK_NAME
+from common.model.proxy_network import NETWORK_NAME
 from lab import routes, stand_ins
 from lab.api import patience, wait_until
 from lab.cluster import Cluster

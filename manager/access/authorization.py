@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from common.errors import Forbidden, Hidden
-from common.model import routes
+from common.model import proxy_network
 from common.model.access_control import AccessRole, Caller, ImageAccessUnverified
 from common.model.base import Annotations, Object
 from common.model.caller_context import non_admin_caller
@@ -126,7 +126,7 @@ def _is_by_product(
     """Whether the cluster makes this change outside of the stack, because the stack needs it."""
     if isinstance(new, Network):
         return (
-            new.id == routes.NETWORK_ID
+            new.id == proxy_network.NETWORK_ID
             and not new.pending_delete
             and (old is None or (isinstance(old, Network) and old.spec == new.spec))
         )
@@ -139,7 +139,7 @@ def _is_by_product(
     if not isinstance(new, Service):
         return False
     if old is None:
-        return proxy_service.is_proxy(new.spec) and not new.spec.labels
+        return proxy_network.is_proxy(new.spec) and not new.spec.labels
     backed_up = before.find(Service, name=new.spec.labels.get(BACKUP_OF, "").lower())
     own = [
         after.get(Service, one.id) or one
@@ -148,7 +148,7 @@ def _is_by_product(
     ]
     if not isinstance(old, Service):
         return False
-    if new.pending_delete and proxy_service.is_proxy(old.spec):
+    if new.pending_delete and proxy_network.is_proxy(old.spec):
         return proxy_service.is_unused(after, old)
     if new.pending_delete:
         return old.spec == new.spec and any(one.pending_delete for one in own)
@@ -381,8 +381,8 @@ def _could_deploy(
 
 
 def _check_service(references: ReferenceChecker, service: Service, caller: Caller) -> None:
-    if proxy_service.is_proxy(service.spec):  # nodes give it their programs, and all routes' keys
-        raise admin_only_error(caller, f"decide what runs in {routes.PROXY}")
+    if proxy_network.is_proxy(service.spec):  # nodes give it their programs, and all routes' keys
+        raise admin_only_error(caller, f"decide what runs in {proxy_network.PROXY}")
     for found in spec_allow_list.service_violations(service.spec):
         raise admin_only_error(caller, f"use {found} in service {service.spec.name}")
     references.check_service(service)

@@ -10,7 +10,7 @@ from common.compose.renamed_volumes import decode_renames
 from common.compose.stack_labels import decode_mount_decisions
 from common.docker.image_reference import UNBUILT, is_shared_image, parse
 from common.errors import Forbidden, Hidden
-from common.model import routes
+from common.model import proxy_network
 from common.model.access_control import (
     ALL_STACKS,
     Caller,
@@ -127,7 +127,7 @@ class ReferenceChecker:
         """Yield the kind, the name and the object of everything that `service` refers to."""
         view, spec = self._after, service.spec
         for attachment in spec.task_template.networks:
-            if attachment.target != routes.NETWORK_ID:  # its tasks reach only the proxy
+            if attachment.target != proxy_network.NETWORK_ID:  # its tasks reach only the proxy
                 network = view.get(Network, attachment.target)
                 yield "network", network.spec.name if network else attachment.target, network
         for secret in container.secrets:

@@ -10,7 +10,7 @@ from functools import partial
 
 from yarl import URL
 
-from common.model import extension_labels, routes
+from common.model import extension_labels, proxy_network
 from common.model.remedy import OR, command
 from common.probes import http_probe
 from common.protocol.problem import HttpsProblem
@@ -94,7 +94,7 @@ def diagnose_response(reply: FinalResponse) -> HttpsProblem | None:
                 "update",
                 "--label-add",
                 f"{extension_labels.ROUTE_TRUSTED}=RANGES",
-                routes.PROXY,
+                proxy_network.PROXY,
             ),
         )
     return HttpsProblem(

@@ -8,11 +8,11 @@ import aiohttp
 import msgspec
 from yarl import URL
 
-from common.model import routes
+from common.model import proxy_network
 from common.model.routes import PROBE_AGENT
 from manager.acme.dns_lookup import DnsLookupError, resolve_host
 
-PORTS = dict(zip(("http", "https"), routes.PORTS, strict=True))
+PORTS = dict(zip(("http", "https"), proxy_network.PORTS, strict=True))
 REDIRECTS = (301, 302, 307, 308)  # Let's Encrypt follows no others
 REDIRECTS_MAX = 10
 BODY_MAX = 256

@@ -15,7 +15,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from common.log import rate_limited_logger
-from common.model import routes
+from common.model import proxy_network
 from common.model.cluster import NODE_POOL, Cluster, overlapping_node_subnets
 from common.model.network import IPAM, ON_EVERY_NODE, Network
 from common.model.network_attachment import ContainerAttachment
@@ -332,7 +332,7 @@ class AllocationState:
             for network, _ in attachments:
                 self._release(task.id, network.id)
             raise
-        if routes.is_proxy_task(task):
+        if proxy_network.is_proxy_task(task):
             return tuple(map(_as_proxy, attached))
         return attached
 
@@ -487,9 +487,10 @@ def find_network(target: str, view: View) -> Network | None:
 
 
 def _as_proxy(attachment: NetworkAttachment) -> NetworkAttachment:
-    if attachment.network_id != routes.NETWORK_ID:
+    if attachment.network_id != proxy_network.NETWORK_ID:
         return attachment
-    return replace(attachment, mac=routes.PROXY_MAC + attachment.mac[len(routes.PROXY_MAC) :])
+    prefix = proxy_network.PROXY_MAC
+    return replace(attachment, mac=prefix + attachment.mac[len(prefix) :])
 
 
 def _attachment(

@@ -23,7 +23,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from common.model import routes
+from common.model import proxy_network
 from common.model.base import Object
 from common.model.cluster import Cluster
 from common.model.network import Network
@@ -113,7 +113,7 @@ class Allocator:
         yield from for_each_in_chunks(
             (yield from sorted_by_age(view.all(Service))), self._note_service
         )
-        routed = view.find(Task, network_id=routes.NETWORK_ID)
+        routed = view.find(Task, network_id=proxy_network.NETWORK_ID)
         yield from for_each_in_chunks([one for one in routed if _is_unplaced(one)], self._count)
         new = yield from sorted_by_age(view.all(Task), _wants_addresses)
         yield from for_each_in_chunks(new, self._note_task)
@@ -439,7 +439,7 @@ def _is_described_anew(old: Object | None, node: Node) -> bool:
 
 def _is_unplaced(task: Task) -> bool:
     """Whether `task` has an address for routes, but no node."""
-    is_routed = any(one.network_id == routes.NETWORK_ID for one in task.networks_attachments)
+    is_routed = any(one.network_id == proxy_network.NETWORK_ID for one in task.networks_attachments)
     return is_routed and not task.node_id and holds_addresses(task)
 
 

@@ -15,7 +15,7 @@ from common.errors import Conflict, Invalid, NotFound, NotSupported
 from common.ids import IdGenerator
 from common.model import extension_labels, task_template
 from common.model.network import INGRESS, ON_EVERY_NODE
-from common.model.routes import PROXY
+from common.model.proxy_network import PROXY
 from common.model.service import (
     ReplicatedJob,
     ReplicatedService,

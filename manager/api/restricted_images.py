@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from common.docker.image_reference import is_shared_image
-from common.model import routes
+from common.model import proxy_network
 from common.model.access_control import ALL_STACKS
 from common.model.caller_context import current_caller
 from common.model.deployment import Deployment
@@ -32,7 +32,7 @@ def mark_restricted_image(view: View, spec: ServiceSpec, old: Service | None) ->
     marks = _marks(view, stack_of_service(spec), container.image)
     if before is not None and before.image == container.image:
         mark = before.restricted_image
-    elif is_shared_image(container.image) or container.image == routes.NODE_HAPROXY:
+    elif is_shared_image(container.image) or container.image == proxy_network.NODE_HAPROXY:
         mark = False  # these come from no registry
     elif caller.is_admin or ALL_STACKS in caller.stacks:
         mark = container.restricted_image and any(marks)  # a rollback or a run keeps the mark

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from common.docker.list_filters import has_label, id_matches, parse_bool
 from common.errors import Conflict, Invalid
-from common.model import routes
+from common.model import proxy_network
 from common.model.caller_context import acting_as
 from common.model.network import Network
 from common.model.node import Availability, Node
@@ -156,7 +156,7 @@ def _tests(view: View, filters: Filters) -> Mapping[str, Test[Task]]:
 
 
 def _is_proxy_of_drained_node(view: View, task: Task) -> bool:
-    node = view.get(Node, task.node_id) if routes.is_proxy_task(task) else None
+    node = view.get(Node, task.node_id) if proxy_network.is_proxy_task(task) else None
     return node is not None and node.spec.availability is Availability.DRAIN
 
 

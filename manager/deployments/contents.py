@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from common.compose.spec_diff import changed_compose_keys, describe_changes
 from common.errors import Conflict
-from common.model import routes
+from common.model import proxy_network
 from common.model.base import Model, to_builtins
 from common.model.deployment import Deployment
 from common.model.image import RegistryAuth
@@ -81,7 +81,8 @@ def _by_name(view: View, spec: ServiceSpec) -> ServiceSpec:
     networks = tuple(
         replace(attachment, target=name_of(Network, attachment.target, attachment.target))
         for attachment in template.networks or spec.networks
-        if attachment.target != routes.NETWORK_ID  # a service with a route joins it by itself
+        # A service with a route joins it by itself.
+        if attachment.target != proxy_network.NETWORK_ID
     )
     if (container := template.container_spec) is not None:
         secrets = tuple(

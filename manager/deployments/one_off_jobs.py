@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from common.errors import Conflict, NotSupported
 from common.model import extension_labels as labels
-from common.model import project_mounts, routes
+from common.model import project_mounts, proxy_network
 from common.model.mounts import Mount
 from common.model.node import Node
 from common.model.service import EndpointSpec, ReplicatedJob, Service, ServiceMode, ServiceSpec
@@ -97,7 +97,7 @@ def build_job_spec(view: View, service: Service, config: RunConfig, id: str) -> 
             networks=tuple(
                 replace(attachment, aliases=(alias,) if attachment.aliases else ())
                 for attachment in task.networks
-                if attachment.target != routes.NETWORK_ID
+                if attachment.target != proxy_network.NETWORK_ID
             ),
             # The output is for the client alone. It may be a dump of the whole database.
             log_driver=LogDriver(name="none"),

@@ -10,7 +10,7 @@ from graphlib import TopologicalSorter
 
 from msgspec.structs import replace
 
-from common.model import routes
+from common.model import proxy_network
 from common.model.service import GlobalJob, ReplicatedJob, Service, ServiceMode, ServiceSpec
 from common.model.task import RestartPolicy
 from manager.deployments.contents import spec_image
@@ -194,7 +194,9 @@ def is_routed(spec: ServiceSpec) -> bool:
 def publishes_proxy_port(spec: ServiceSpec) -> bool:
     """Whether `spec` publishes a port that routes need."""
     ports = defaults.endpoint_ports(spec)
-    return any(port.protocol == "tcp" and port.published_port in routes.PORTS for port in ports)
+    return any(
+        port.protocol == "tcp" and port.published_port in proxy_network.PORTS for port in ports
+    )
 
 
 def _addresses(spec: ServiceSpec) -> set[str]:

@@ -11,7 +11,7 @@ from operator import attrgetter
 
 import msgspec
 
-from common.model import routes
+from common.model import proxy_network
 from common.model.alert import Incident
 from common.model.base import Model
 from common.model.certificates import Certificate
@@ -306,7 +306,7 @@ def _node_row(node: Node, tasks: Sequence[Task], is_leader: bool) -> NodeRow:
         state=node.status.state.value,
         availability=node.spec.availability.value,
         release=node.description.engine.engine_version,
-        tasks=sum(not (is_drained and routes.is_proxy_task(task)) for task in here),
+        tasks=sum(not (is_drained and proxy_network.is_proxy_task(task)) for task in here),
         cpus=capacity.nano_cpus / SECOND,
         reserved_cpus=sum(one.nano_cpus for one in reserved) / SECOND,
         memory=capacity.memory_bytes,

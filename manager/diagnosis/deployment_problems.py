@@ -12,8 +12,9 @@ from msgspec.structs import replace
 from common.model.deployment import FAILED, RUNNING, SUCCEEDED, Deployment, DeploymentStep
 from common.model.extension_labels import STACK
 from common.model.project_mounts import FileConflict, Side
+from common.model.proxy_network import PROXY
 from common.model.remedy import OR, Remedy, command, join_remedies
-from common.model.routes import CHECK_OFF, PROXY
+from common.model.routes import CHECK_OFF
 from common.model.service import Service
 from common.protocol.problem import Problem
 from common.readiness_verdict import VerdictState

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from common.health import health_rules
 from common.model.extension_labels import STACK
 from common.model.node import Node
+from common.model.proxy_network import is_proxy_task
 from common.model.remedy import OR, Words, command, guess, shell_command
-from common.model.routes import is_proxy_task
 from common.model.service import Service
 from common.model.task import SECOND, Task, TaskState
 from common.reason_codes import Reason

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from common.health.listening_ports import DEBUGGER_PORTS
-from common.model import route_label, routes
+from common.model import proxy_network, route_label
 from common.model.node import Node, NodeState
 from common.model.remedy import Words, command
 from common.model.service import Service
@@ -71,7 +71,7 @@ def _is_left_to_routes(
         is_missed = is_expected and fault.port not in routed
         # Bound to the overlay address, only the route works.
         return not (is_missed or port_status.is_bound(fault.port, fault.listeners))
-    return routes.is_proxy_task(task) or fault.port in routed
+    return proxy_network.is_proxy_task(task) or fault.port in routed
 
 
 def _may_be_unused(fault: PortFault, service: Service) -> bool:

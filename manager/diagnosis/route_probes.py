@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from common.model import routes
+from common.model import proxy_network
 from common.model.extension_labels import ROUTE
 from common.model.service import Service
 from common.waiting import at_most
@@ -50,7 +50,9 @@ def exposed_services(view: View) -> list[Service]:
 
 
 def concerns_proxy(services: Sequence[Service]) -> bool:
-    return any(service_routes(service) or service.spec.name == routes.PROXY for service in services)
+    return any(
+        service_routes(service) or service.spec.name == proxy_network.PROXY for service in services
+    )
 
 
 def _start(

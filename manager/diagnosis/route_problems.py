@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from common.model import extension_labels, routes
+from common.model import extension_labels, proxy_network, routes
 from common.model.extension_labels import STACK
 from common.model.node import Node
 from common.model.remedy import OR, Words, command, guess
@@ -128,7 +128,7 @@ def traffic_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
                 + command("service", "logs", service.spec.name)
                 + OR
                 + "see which requests fail: "
-                + command("service", "logs", routes.PROXY),
+                + command("service", "logs", proxy_network.PROXY),
             )
 
 
@@ -230,7 +230,7 @@ def _proxy_problems(view: View, hanging: list[Node]) -> Iterator[Problem]:
             severity="error",
             kind="service",
             id=proxy.id,
-            name=routes.PROXY,
+            name=proxy_network.PROXY,
             text=f"does not answer on {format_names(map(hostname_or_id, hanging))}",
             reasons=("its task takes connections there, but hangs or is overloaded",),
             remedy="replace its tasks: " + service_update_command(proxy, "--force"),
@@ -265,16 +265,17 @@ def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words
     if route.published:
         return _response_cause(service, route)
     if (proxy := proxy_service.find(view)) is None:
-        return f"service {routes.PROXY} was removed", "create it again: " + service_update_command(
-            service
+        return (
+            f"service {proxy_network.PROXY} was removed",
+            "create it again: " + service_update_command(service),
         )
     if not route.proxies:
-        return "no proxy runs on any node", "see why: " + command("why", routes.PROXY)
+        return "no proxy runs on any node", "see why: " + command("why", proxy_network.PROXY)
     if route.answer == routes.NO_ROUTE:
         return (
             "its tasks run, but the proxy has not loaded the route",
             "see the proxy's log: "
-            + command("service", "logs", routes.PROXY)
+            + command("service", "logs", proxy_network.PROXY)
             + OR
             + "replace the proxy's tasks: "
             + service_update_command(proxy, "--force"),

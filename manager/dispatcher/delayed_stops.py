@@ -5,7 +5,7 @@ import logging
 from collections.abc import Callable, Container, Iterable, Iterator
 from functools import cache, partial
 
-from common.model import routes
+from common.model import proxy_network
 from common.model.service import Service
 from common.protocol.dispatcher import (
     DRAIN_S,
@@ -69,7 +69,7 @@ class DelayedStops:
         for (topics, proxies, drain_s), tasks in alike.items():
             polled = proxies.service_id if proxies.networks else ""
             wait_s = partial(self._on_confirmed, tasks, drain_s, proxies)
-            is_routed = routes.NETWORK_ID in topics
+            is_routed = proxy_network.NETWORK_ID in topics
             self._barrier.delay_stops(
                 tasks, waits(topics), now, wait_s, polled, is_routed=is_routed
             )

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from common.model.node import Node
+from common.model.proxy_network import is_proxy
 from common.model.service import ServiceSpec
 from common.model.task import TaskState
 from manager.orchestrator import restart
@@ -16,7 +17,6 @@ from manager.orchestrator.reconcile_state import (
     must_evict,
     should_run,
 )
-from manager.routes.proxy_service import is_proxy
 from manager.scheduler.nodeset import can_run_proxy, is_ready
 from manager.specs import constraint
 from manager.specs.outdated_tasks import constraints

@@ -4,7 +4,7 @@ A job there would run twice. And the node hears of no new addresses, so a databa
 answer the successors of its clients.
 """
 
-from common.model import routes
+from common.model import proxy_network
 from common.model.extension_labels import LOSS_GRACE
 from common.model.node import Availability, Node
 from common.model.service import Service
@@ -38,7 +38,7 @@ def _runs_beside_data(view: View, task: Task) -> bool:
     """Whether `task` shares a network with another one that a volume binds to its node."""
     if task.status.state is not TaskState.RUNNING or has_local_data(task.spec):
         return False
-    networks = {one.network_id for one in task.networks_attachments} - {routes.NETWORK_ID}
+    networks = {one.network_id for one in task.networks_attachments} - {proxy_network.NETWORK_ID}
     return any(
         sharing.is_pinned_to_home(view, service)
         for other in view.find(Task, node_id=task.node_id)

@@ -14,6 +14,7 @@ from common.model.base import Annotations
 from common.model.cluster import Cluster
 from common.model.extension_labels import LOSS_GRACE
 from common.model.node import Availability, Node, NodeState
+from common.model.proxy_network import is_proxy
 from common.model.service import Service
 from common.model.task import LogDriver, Task, TaskState, TaskStatus
 from common.reason_codes import NO_CAUSE, Cause
@@ -21,7 +22,6 @@ from common.volumes import anonymous_volumes
 from manager.allocator.allocations import PENDING_MESSAGE, needs_no_allocation
 from manager.control.chunked_iteration import by_age
 from manager.orchestrator.lasting_hostname import name_task
-from manager.routes.proxy_service import is_proxy
 from manager.specs import defaults, extensions, local_volumes
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.specs.replication_groups import Group

@@ -8,7 +8,7 @@ import datetime as dt
 import itertools
 from collections.abc import Callable
 
-from common.model import routes
+from common.model import proxy_network
 from common.model.task import Task, TaskState
 from manager.orchestrator import job_time_limit
 from manager.orchestrator.reconcile_state import (
@@ -238,7 +238,7 @@ def _delay(context: ServiceContext, ended: Task) -> dt.timedelta:
     have the service's current spec. But a proxy starts again on its drained node, so it waits.
     """
     node = context.node(ended.node_id)
-    moves = ended.node_id and node_is_drained(node) and not routes.is_proxy_task(ended)
+    moves = ended.node_id and node_is_drained(node) and not proxy_network.is_proxy_task(ended)
     if moves or is_task_outdated(context.service, ended, node):
         return dt.timedelta()
     return defaults.restart_rules(context.service.spec.task_template).delay

@@ -7,7 +7,7 @@ it resolves a name that the sender gave, and before it names another object in a
 from collections.abc import Collection
 
 from common.audit_context import current_audit_context
-from common.model import routes
+from common.model import proxy_network
 from common.model.access_control import includes_stacks
 from common.model.base import Object
 from common.model.caller_context import non_admin_caller
@@ -22,7 +22,7 @@ from common.model.volume import ClusterVolume
 def is_visible(object: Object) -> bool:
     """Whether the sender may know of a service, network, secret, config or cluster volume."""
     caller = non_admin_caller()
-    if caller is None or object.id == routes.NETWORK_ID:
+    if caller is None or object.id == proxy_network.NETWORK_ID:
         return True
     if isinstance(object, Service):
         return caller.can_access_stack(stack_of_service(object.spec))

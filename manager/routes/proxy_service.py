@@ -8,7 +8,7 @@ ports removes only a proxy without such settings.
 from msgspec.structs import replace
 
 from common.errors import Conflict, Invalid
-from common.model import extension_labels, routes
+from common.model import extension_labels, proxy_network
 from common.model.network import ENCRYPTED, OVERLAY, Network, NetworkSpec
 from common.model.node import Node
 from common.model.service import (
@@ -32,13 +32,13 @@ from manager.store.view import Tx, View
 
 Networks = tuple[NetworkAttachmentConfig, ...]
 
-_ATTACHMENT = NetworkAttachmentConfig(target=routes.NETWORK_ID)
+_ATTACHMENT = NetworkAttachmentConfig(target=proxy_network.NETWORK_ID)
 SPEC = ServiceSpec(
-    name=routes.PROXY,
+    name=proxy_network.PROXY,
     mode=ServiceMode(global_=GlobalService()),
     task_template=TaskSpec(
         container_spec=ContainerSpec(
-            image=routes.NODE_HAPROXY,
+            image=proxy_network.NODE_HAPROXY,
             user="65534:65534",
             read_only=True,
             capability_drop=("ALL",),
@@ -53,19 +53,16 @@ SPEC = ServiceSpec(
         mode="dnsrr",
         ports=tuple(
             PortConfig(target_port=port, published_port=port, publish_mode="host")
-            for port in routes.PORTS
+            for port in proxy_network.PORTS
         ),
     ),
 )
 
 
-def is_proxy(spec: ServiceSpec) -> bool:
-    return spec.name == routes.PROXY and _ATTACHMENT in spec.task_template.networks
-
-
 def find(view: View) -> Service | None:
     """Return the proxy's service, or None."""
-    return next((one for one in view.find(Service, name=routes.PROXY) if is_proxy(one.spec)), None)
+    named = view.find(Service, name=proxy_network.PROXY)
+    return next((one for one in named if proxy_network.is_proxy(one.spec)), None)
 
 
 def is_unused(view: View, proxy: Service, leaving: str | None = None) -> bool:
@@ -82,14 +79,16 @@ def sync_proxy_network(
     Creates the network if necessary. `old` is the service before its change. Raises Invalid and
     Conflict.
     """
-    others = tuple(attachment for attachment in wanted if attachment.target != routes.NETWORK_ID)
+    others = tuple(
+        attachment for attachment in wanted if attachment.target != proxy_network.NETWORK_ID
+    )
     if extension_labels.ROUTE in spec.labels:
         _put_network(tx)
-    elif spec != SPEC and not (old and is_proxy(old.spec)):
+    elif spec != SPEC and not (old and proxy_network.is_proxy(old.spec)):
         # Clients send the stored networks back when they remove the label.
         if others != wanted and not (old and _ATTACHMENT in old.spec.task_template.networks):
             raise Invalid(
-                f"network {routes.NETWORK_NAME} is only for services with the label "
+                f"network {proxy_network.NETWORK_NAME} is only for services with the label "
                 f"{extension_labels.ROUTE}, which join it by themselves; leave it out"
             )
         return others
@@ -97,11 +96,13 @@ def sync_proxy_network(
 
 
 def _put_network(tx: Tx) -> None:
-    found = tx.get(Network, routes.NETWORK_ID)
+    found = tx.get(Network, proxy_network.NETWORK_ID)
     if found is not None and not found.pending_delete:
         return
-    if tx.has(Network, name=routes.NETWORK_NAME):
-        raise Conflict(f"routes need the name {routes.NETWORK_NAME}; remove that network first")
+    if tx.has(Network, name=proxy_network.NETWORK_NAME):
+        raise Conflict(
+            f"routes need the name {proxy_network.NETWORK_NAME}; remove that network first"
+        )
     if found is not None:
         tx.put(replace(found, pending_delete=False))
         return
@@ -109,10 +110,10 @@ def _put_network(tx: Tx) -> None:
     known = [node.description for node in tx.find(Node) if node.description.hostname]
     can_encrypt = bool(known) and all(one.tunnel_key for one in known)
     spec = NetworkSpec(
-        name=routes.NETWORK_NAME,
+        name=proxy_network.NETWORK_NAME,
         driver=OVERLAY,
         scope="swarm",
         internal=True,  # a route must not give a service on internal networks a way out
         options={ENCRYPTED: ""} if can_encrypt else None,
     )
-    tx.put(Network(id=routes.NETWORK_ID, spec=spec))
+    tx.put(Network(id=proxy_network.NETWORK_ID, spec=spec))

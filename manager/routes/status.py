@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from common.crypto import server_certificate, tls
 from common.errors import Invalid
-from common.model import routes
+from common.model import proxy_network, routes
 from common.model.base import Model
 from common.model.cluster import Cluster
 from common.model.extension_labels import STACK
@@ -225,7 +225,7 @@ def _serving(view: View, service_id: str) -> list[Node]:
         node
         for task in view.find(Task, service_id=service_id)
         if task.status.state is task.desired_state is TaskState.RUNNING
-        and any(one.network_id == routes.NETWORK_ID for one in task.networks_attachments)
+        and any(one.network_id == proxy_network.NETWORK_ID for one in task.networks_attachments)
         and (node := view.get(Node, task.node_id)) is not None
         and node.status.state is not NodeState.DOWN
     ]
@@ -250,7 +250,7 @@ async def proxy_hangs(address: str) -> bool:
     """
     try:
         async with asyncio.timeout(_SPARE_S):
-            reader, writer = await asyncio.open_connection(address, routes.PORTS[0])
+            reader, writer = await asyncio.open_connection(address, proxy_network.PORTS[0])
     except OSError:
         return False
     try:
@@ -313,7 +313,7 @@ async def _ask(address: str, route: RouteStatus, login: str = "", *, secure: boo
 
 
 async def _connect(address: str, host: str, *, secure: bool) -> http_probe.Connection:
-    http, https = routes.PORTS
+    http, https = proxy_network.PORTS
     port = https if secure else http
     reader, writer = await asyncio.open_connection(address, port, limit=http_probe.HEAD_MAX)
     with contextlib.ExitStack() as on_error:

@@ -7,7 +7,7 @@ from ipaddress import IPv4Network, IPv6Network, collapse_addresses
 
 from common.crypto import server_certificate
 from common.errors import Conflict, Invalid
-from common.model import extension_labels, route_label, routes
+from common.model import extension_labels, proxy_network, route_label, routes
 from common.model.caller_context import non_admin_caller
 from common.model.secret import Secret
 from common.model.service import Service, ServiceSpec
@@ -24,7 +24,7 @@ from manager.store.node_version_checks import (
 )
 from manager.store.view import View
 
-_FREE_PORTS = f"first remove all routes, and run: shoal service rm {routes.PROXY}"
+_FREE_PORTS = f"first remove all routes, and run: shoal service rm {proxy_network.PROXY}"
 
 
 def check_routes(view: View, services: Sequence[Service]) -> None:
@@ -118,15 +118,15 @@ def check_secrets_visible(view: View, spec: ServiceSpec, old: Service | None) ->
 
 def _check_labels(spec: ServiceSpec) -> None:
     label = extension_labels.ROUTE
-    if extension_labels.ROUTE_TRUSTED in spec.labels and not proxy_service.is_proxy(spec):
+    if extension_labels.ROUTE_TRUSTED in spec.labels and not proxy_network.is_proxy(spec):
         raise Invalid(
             f"label {extension_labels.ROUTE_TRUSTED} of {spec.name} applies to all routes; set it "
-            f"on the service {routes.PROXY}"
+            f"on the service {proxy_network.PROXY}"
         )
     if label not in spec.labels:
         for option in route_options.option_labels(spec.labels):
             raise Invalid(f"service {spec.name} has {option.key}, but no {label}")
-    elif spec.mode.is_job or spec.name == routes.PROXY:
+    elif spec.mode.is_job or spec.name == proxy_network.PROXY:
         raise Invalid(f"label {label} is not for jobs or the proxy; remove it from {spec.name}")
     elif any(attachment.target == "host" for attachment in spec.task_template.networks):
         raise Invalid(f"the proxy cannot reach {spec.name} on network host; use another network")
@@ -370,10 +370,10 @@ def _check_certificates(view: View, own: Iterable[ServiceRoute]) -> None:
 
 def _check_ports(view: View, services: Iterable[Service], *, has_routes: bool) -> None:
     for service in view.find(Service) if has_routes else services:
-        if service.pending_delete or proxy_service.is_proxy(service.spec):
+        if service.pending_delete or proxy_network.is_proxy(service.spec):
             continue
         for port in defaults.endpoint_ports(service.spec):
-            if port.protocol == "tcp" and port.published_port in routes.PORTS:
+            if port.protocol == "tcp" and port.published_port in proxy_network.PORTS:
                 route = f"{extension_labels.ROUTE}: HOST:{port.target_port}"
                 remedy = "remove it from ports:"
                 if not service_routes(service):
@@ -391,11 +391,11 @@ def _check_ports(view: View, services: Iterable[Service], *, has_routes: bool) -
 
 def check_proxy_removal(view: View, service: Service) -> None:
     """Raise Conflict if `service` is the proxy, and routes need it."""
-    if proxy_service.is_proxy(service.spec):
+    if proxy_network.is_proxy(service.spec):
         for other in filter(service_routes, view.find(Service, routed=True)):
             raise Conflict(
-                f"service {routes.PROXY} serves the routes of {other.spec.name}; remove all labels "
-                f"{extension_labels.ROUTE} first"
+                f"service {proxy_network.PROXY} serves the routes of {other.spec.name}; "
+                f"remove all labels {extension_labels.ROUTE} first"
             )
 
 

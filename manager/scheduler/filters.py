@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 import msgspec
 
 from common.errors import Invalid
-from common.model import routes
+from common.model import proxy_network
 from common.model.node import Node
 from common.model.task import Platform, Task
 from common.reason_codes import Cause, Reason
@@ -75,7 +75,7 @@ def filters_for_task(
 
     The placement `rules` are checked last.
     """
-    is_open = can_run_proxy if routes.is_proxy_task(task) else is_ready
+    is_open = can_run_proxy if proxy_network.is_proxy_task(task) else is_ready
     made = (
         NodeFilter(
             FilterKind.READY, lambda info, node: is_open(node), "{} not available for new tasks"

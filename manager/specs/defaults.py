@@ -12,7 +12,7 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
-from common.model import extension_labels, routes
+from common.model import extension_labels, proxy_network
 from common.model.service import EndpointSpec, Service, ServiceSpec, UpdateConfig
 from common.model.task import (
     RESTART_DELAY_NS,
@@ -161,7 +161,9 @@ def stop_timeout(spec: TaskSpec) -> dt.timedelta:
     With a route, requests in flight get one grace period before the stop signal, too.
     """
     periods = (
-        2 if any(attachment.target == routes.NETWORK_ID for attachment in spec.networks) else 1
+        2
+        if any(attachment.target == proxy_network.NETWORK_ID for attachment in spec.networks)
+        else 1
     )
     return periods * stop_grace(spec)
 

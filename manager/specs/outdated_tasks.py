@@ -11,7 +11,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from common.docker.privileges import non_default_fields
-from common.model import route_label, routes
+from common.model import proxy_network, route_label
 from common.model.base import Model
 from common.model.mounts import Mount
 from common.model.node import Node
@@ -85,7 +85,7 @@ def _keeps_way_out(service: Service, task: Task) -> bool:
     """Whether `task` reaches the outside only because of ports that `service` no longer has."""
     if not task.ports or defaults.endpoint_ports(service.spec):
         return False
-    own = [one for one in task.networks_attachments if one.network_id != routes.NETWORK_ID]
+    own = [one for one in task.networks_attachments if one.network_id != proxy_network.NETWORK_ID]
     return bool(own) and all(one.internal for one in own)
 
 

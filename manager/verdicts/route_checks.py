@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from common.clock import Clock
 from common.health.listening_ports import DEBUGGER_PORTS
-from common.model import routes
+from common.model import proxy_network, routes
 from common.model.deployment import Deployment
 from common.model.extension_labels import ROUTE, STACK
 from common.model.service import Service
@@ -298,7 +298,7 @@ def route_verdict(
     hint = ""
     if not (route.proxies or route.published):
         text = "does not answer: no proxy runs"
-        about = routes.PROXY
+        about = proxy_network.PROXY
     elif not route.answer:
         state = VerdictState.UNVERIFIED
         text = "could not be tried: the leader reaches no proxy"

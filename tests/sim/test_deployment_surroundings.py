@@ -13,7 +13,7 @@ from common.model.deployment import DeploymentRequest
 from common.model.extension_labels import ROUTE, ROUTE_PASSWORD, ROUTE_TRUSTED, STACK
 from common.model.image import RegistryAuth
 from common.model.node import Availability
-from common.model.routes import PROXY
+from common.model.proxy_network import PROXY
 from common.model.secret import SecretSpec
 from common.model.service import EndpointSpec
 from common.model.stack import StackSpec

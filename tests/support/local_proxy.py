@@ -21,7 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from common.model.base import Annotations, Object
-from common.model.routes import NETWORK_ID
+from common.model.proxy_network import NETWORK_ID
 from common.model.service import Service
 from common.model.task import NetworkAttachment, Task
 from common.protocol.route_table import RouteChange, RouteEntry

@@ -12,7 +12,7 @@ import msgspec
 from common.docker.privileges import security_options
 from common.errors import Forbidden, Invalid, NotSupported
 from common.health import health_rules
-from common.model import routes
+from common.model import proxy_network
 from common.model.container import ContainerCreate, DeviceMapping, HostConfig, LogConfig
 from common.model.extension_labels import STACK
 from common.model.mounts import Mount, VolumeOptions
@@ -214,7 +214,7 @@ def oom_score(task: Task, image_env: Iterable[str]) -> int:
     if spec.oom_score_adj:
         return spec.oom_score_adj
     has_state = _has_state(task, image_env)
-    return STATEFUL_SCORE if has_state or routes.is_proxy_task(task) else TASK_SCORE
+    return STATEFUL_SCORE if has_state or proxy_network.is_proxy_task(task) else TASK_SCORE
 
 
 def _memory_and_swap(resources: ResourceRequirements) -> int:
@@ -311,8 +311,8 @@ def _attachments(task: Task) -> tuple[Attachment, ...]:
     ]
     asked = any(requested.target == BRIDGE for requested in task.spec.networks)
     # A route does not take the bridge from a service that has no other network.
-    is_alone = not asked and all(item.network_id == routes.NETWORK_ID for item in found)
-    is_alone &= not routes.is_proxy_task(task)
+    is_alone = not asked and all(item.network_id == proxy_network.NETWORK_ID for item in found)
+    is_alone &= not proxy_network.is_proxy_task(task)
     # The network bridge needs the role admin, so a stack gets only the way out by naming none.
     is_isolated = is_alone and bool(task.stack)
     is_isolated |= not asked and _is_entered_by_its_node(task)
@@ -332,7 +332,9 @@ def _is_entered_by_its_node(task: Task) -> bool:
     With only overlay networks, the container is connected to the node's bridge anyway.
     """
     published = any(port.publish_mode == "ingress" for port in task.ports)
-    own = (item for item in task.networks_attachments if item.network_id != routes.NETWORK_ID)
+    own = (
+        item for item in task.networks_attachments if item.network_id != proxy_network.NETWORK_ID
+    )
     return published and not all(item.addresses for item in own)
 
 

@@ -23,7 +23,7 @@ from common.cpu_offload import run_cpu_bound
 from common.errors import Conflict, NotFound, ShoalError
 from common.health.boot_watch import CpuSample
 from common.health.listening_ports import Listeners
-from common.model import project_mounts, route_label, routes
+from common.model import project_mounts, proxy_network, route_label
 from common.model.node import NodeDescription
 from common.model.task import PortConfig, PortStatus, Task
 from common.model.task_template import estimate_render_cost
@@ -326,7 +326,7 @@ class EngineExecutor:
     async def wait_dependencies(self, task: Task) -> None:
         await self._files.wait_ready(task)
         await self._volumes.wait_until_remounted(task)
-        if routes.is_proxy_task(task):
+        if proxy_network.is_proxy_task(task):
             await self._proxy.wait_ready()
 
     async def create(self, task: Task) -> None:
@@ -340,7 +340,7 @@ class EngineExecutor:
             lambda: container_config.container_create_args(*given, exposes_ports=exposes_ports),
         )
         body = self._runs.with_client_stdio(task, adapt_mounts_to_node(plan.body, self._sockets))
-        if routes.is_proxy_task(task):
+        if proxy_network.is_proxy_task(task):
             await run_in_thread_shielded(self._proxy.control.prepare_directory)
             body = haproxy_container.haproxy_container_config(body, self._proxy.control.directory)
         if container_config.container_spec(task).api_socket:
@@ -394,7 +394,7 @@ class EngineExecutor:
             self._projects.populate_volumes(created) as kept,
             task_journals.hand_over(self._engine, task, created),
         ):
-            if routes.is_proxy_task(task):
+            if proxy_network.is_proxy_task(task):
                 await self._proxy.start(
                     start, lambda: bool((c := self._find(task.id)) and c.has_process)
                 )
@@ -542,7 +542,10 @@ class EngineExecutor:
             if task_id in request.task_ids and self._find(task_id):
                 continue  # its removal is not finished
             read = functools.partial(self._archive.read, request.archive_of, name)
-            query, is_proxy = _log_query(task_id, request), name.startswith(f"{routes.PROXY}.")
+            query, is_proxy = (
+                _log_query(task_id, request),
+                name.startswith(f"{proxy_network.PROXY}."),
+            )
             lines = log_filter.drop_reload_messages(read, query) if is_proxy else read(query)
             async with contextlib.aclosing(lines):
                 async for line in lines:
@@ -555,7 +558,9 @@ class EngineExecutor:
             driver_options.format_log_details(record),
             functools.partial(self._engine.streams.logs, id),
         )
-        is_proxy = (record.config.labels or {}).get("com.docker.swarm.service.name") == routes.PROXY
+        is_proxy = (record.config.labels or {}).get(
+            "com.docker.swarm.service.name"
+        ) == proxy_network.PROXY
         lines = log_filter.drop_reload_messages(read, query) if is_proxy else read(query)
         async with contextlib.aclosing(lines) as open_lines:  # type: ignore[type-var]
             async for line in open_lines:

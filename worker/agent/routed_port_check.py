@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable
 from ipaddress import IPv4Address, IPv4Interface
 from pathlib import Path
 
-from common.model import routes
+from common.model import proxy_network
 from common.model.task import Task
 from worker.network import proc_net_sockets
 from worker.network.proc_net_sockets import SocketEntry
@@ -18,7 +18,7 @@ from worker.proxy import not_listening_status
 
 def proxy_network_address(task: Task) -> IPv4Interface | None:
     """Return the task's address on the network of the proxies, or None."""
-    found = (one for one in task.networks_attachments if one.network_id == routes.NETWORK_ID)
+    found = (one for one in task.networks_attachments if one.network_id == proxy_network.NETWORK_ID)
     return next((IPv4Interface(one.addresses[0]) for one in found if one.addresses), None)
 
 

@@ -16,7 +16,7 @@ from common.compose.stack_labels import NEVER_PULL, PULL_POLICY
 from common.docker.image_reference import Reference, is_shared_image, parse
 from common.errors import Forbidden, Invalid, NotFound, ShoalError, Unavailable, describe_error
 from common.model.image import RegistryAuth
-from common.model.routes import NODE_HAPROXY
+from common.model.proxy_network import NODE_HAPROXY
 from common.model.task import Task
 from common.protocol.layer_peers import ImageOffer
 from common.reason_codes import Reason

@@ -10,7 +10,7 @@ from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.disk.remove_tree import remove_tree
 from common.errors import ShoalError
 from common.health import health_rules
-from common.model import routes
+from common.model import proxy_network
 from common.model.task import Task
 from worker.engine import task_journals
 from worker.engine.model.container import Container
@@ -53,7 +53,7 @@ class TaskFiles:
         task = self.task_of(container)
         if task is None or container.is_corrupt:
             return False
-        return not (self.is_stateful(container) or routes.is_proxy_task(task))
+        return not (self.is_stateful(container) or proxy_network.is_proxy_task(task))
 
     def unfinished(self) -> list[Task]:
         return self._agent.unfinished() or []

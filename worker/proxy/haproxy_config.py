@@ -7,12 +7,8 @@ import hashlib
 from collections.abc import Iterator
 
 from common.model.certificates import CHALLENGE_PATH, PROBE_PATH, TOKEN_PATTERN
-from common.model.routes import (
-    HEALTH_PATH,
-    MARK,
-    NO_ROUTE,
-    PORTS,
-)
+from common.model.proxy_network import PORTS
+from common.model.routes import HEALTH_PATH, MARK, NO_ROUTE
 from worker.proxy import (
     compression,
     file_requests,

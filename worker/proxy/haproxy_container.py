@@ -9,7 +9,7 @@ from common.errors import NotFound
 from common.host import haproxy
 from common.model.container import ContainerCreate, HostConfig
 from common.model.mounts import Mount
-from common.model.routes import NODE_HAPROXY
+from common.model.proxy_network import NODE_HAPROXY
 from common.reason_codes import Reason
 from worker.proxy.haproxy_config import CONFIG
 from worker.proxy.haproxy_state import DIRECTORY

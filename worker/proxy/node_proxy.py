@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.backoff import Backoff
 from common.errors import Unavailable
-from common.model.routes import PROXY
+from common.model.proxy_network import PROXY
 from common.model.task import Task
 from common.probes.http_probe import ProbeResponse
 from common.protocol.route_table import RouteChange, RouteEntry

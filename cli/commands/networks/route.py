@@ -11,7 +11,7 @@ from cli.output import format as fmt
 from cli.output.command_helpers import output_option, pass_client, quiet_option
 from cli.waiting.certificates import describe_certificate
 from cli.waiting.route_status import RouteJson, describe_route_options
-from common.model.routes import PROXY
+from common.model.proxy_network import PROXY
 from common.readiness_verdict import VerdictState
 
 

@@ -18,7 +18,7 @@ from common.model.image import RegistryAuth
 from common.model.network import Network
 from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node, NodeDescription
-from common.model.routes import NETWORK_ID
+from common.model.proxy_network import NETWORK_ID
 from common.model.secret import Config, Secret
 from common.model.service import Service
 from common.model.stack import Stack

@@ -1,6 +1,6 @@
 """Keeps the endpoint table and the route table in step with the store. Does no I/O."""
 
-from common.model import routes
+from common.model import proxy_network
 from common.model.base import Object
 from common.model.network import Network
 from common.model.network_attachment import ContainerAttachment
@@ -207,8 +207,8 @@ class EndpointTracker:
         )
         if self._index.traffic.get(task.id) is AllowedTraffic.NONE:
             # A proxy serves its node's visitors even without a daemon, and needs the answers.
-            is_kept = routes.is_proxy_task(task)
-            entries = [e for e in entries if is_kept and e.topics == {routes.NETWORK_ID}]
+            is_kept = proxy_network.is_proxy_task(task)
+            entries = [e for e in entries if is_kept and e.topics == {proxy_network.NETWORK_ID}]
         self._table.replace_entries(_owner(task), entries)
         self.routes.on_task_changed(task)
 

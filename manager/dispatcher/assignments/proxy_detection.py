@@ -11,7 +11,7 @@ task's address. A new leader therefore needs nothing from the old one.
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from common.model import extension_labels, routes
+from common.model import extension_labels, proxy_network
 from common.model.service import Service
 from common.protocol.dispatcher import LISTED_MAX
 
@@ -54,7 +54,7 @@ def possible_proxies(
     shared = frozenset(
         id
         for id, others in neighbours.items()
-        if is_served and id != routes.NETWORK_ID and (others or id in containers)
+        if is_served and id != proxy_network.NETWORK_ID and (others or id in containers)
     )
     are_assumed = any(
         is_dnsrr

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from common.errors import Invalid
-from common.model import extension_labels, route_label, routes
+from common.model import extension_labels, proxy_network, route_label
 from common.model.base import Object
 from common.model.certificates import AcmeAccount, Certificate
 from common.model.cluster import Cluster
@@ -34,7 +34,7 @@ from common.protocol.route_table import (
 from manager.dispatcher.assignments.endpoint_entries import has_endpoints, strip_prefix_length
 from manager.dispatcher.assignments.releases import by_release
 from manager.queries import route_password
-from manager.routes import baselines, error_page, maintenance, proxy_service
+from manager.routes import baselines, error_page, maintenance
 from manager.routes.cookie_domains import cookie_domains
 from manager.routes.listing import ServiceRoute, service_routes
 from manager.specs import extensions, revisions
@@ -140,7 +140,7 @@ class RouteTable:
         if had or service.id in self._routes:
             self._stale[service.id] = None
             self._has_news = True
-        elif proxy_service.is_proxy(service.spec) and not (removed or service.pending_delete):
+        elif proxy_network.is_proxy(service.spec) and not (removed or service.pending_delete):
             self._trusted = extensions.parse_stored(service.spec).trusted
             self._has_news = True
 
@@ -197,7 +197,7 @@ class RouteTable:
 
     def adjust_proxy_count(self, task: Task, step: int) -> None:
         """Count `task` for its node (`step` 1), or no longer (-1), if it is a proxy."""
-        if routes.is_proxy_task(task) and has_endpoints(task):
+        if proxy_network.is_proxy_task(task) and has_endpoints(task):
             self.nodes[task.node_id] += step
             if not self.nodes[task.node_id]:
                 del self.nodes[task.node_id]
@@ -392,7 +392,7 @@ def _listener_labels(labels: Mapping[str, str]) -> dict[str, str]:
 def _address(task: Task) -> str:
     """Return the address at which proxies reach `task`, or ""."""
     for attachment in task.networks_attachments:
-        if attachment.network_id == routes.NETWORK_ID and attachment.addresses:
+        if attachment.network_id == proxy_network.NETWORK_ID and attachment.addresses:
             return strip_prefix_length(attachment.addresses[0])
     return ""
 

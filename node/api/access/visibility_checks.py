@@ -6,7 +6,7 @@ from aiohttp import web
 
 from common.audit_context import current_audit_context
 from common.errors import Hidden, Invalid, NotFound
-from common.model import routes
+from common.model import proxy_network
 from common.model.access_control import Caller
 from common.model.caller_context import acting_as, non_admin_caller
 from common.model.extension_labels import STACK
@@ -50,7 +50,7 @@ _CHECKS: dict[str, Check] = {
 _CREATING = ("/shoal/stacks/{name}", "/shoal/stacks/{name}/deployments")
 _OF_THE_NODE = ("/containers/", "/exec/")
 # Clients look these up by themselves for a service with a route.
-_OF_ROUTES = (routes.PROXY, routes.NETWORK_ID, routes.NETWORK_NAME)
+_OF_ROUTES = (proxy_network.PROXY, proxy_network.NETWORK_ID, proxy_network.NETWORK_NAME)
 
 
 def visibility_check_for(

@@ -14,7 +14,8 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.base import Annotations
-from common.model.routes import NETWORK_ID, PROBE_AGENT
+from common.model.proxy_network import NETWORK_ID
+from common.model.routes import PROBE_AGENT
 from common.model.secret import Secret, SecretSpec
 from common.model.task import NetworkAttachment, Task, TaskState
 from lab.api import wait_until

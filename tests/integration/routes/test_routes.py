@@ -11,7 +11,8 @@ from typing import Any
 
 import pytest
 
-from common.model.routes import HEALTH_PATH, NETWORK_NAME, PROXY
+from common.model.proxy_network import NETWORK_NAME, PROXY
+from common.model.routes import HEALTH_PATH
 from lab import routes
 from lab.api import UnixConnection, patience, wait_until
 from lab.cluster import Cluster

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from common.model.routes import PROXY
+from common.model.proxy_network import PROXY
 from lab import routes
 from lab.api import wait_until
 from lab.cluster import Cluster

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from common.model import extension_labels, routes
+from common.model import extension_labels, proxy_network
 from common.model.mounts import Mount
 from common.model.service import Service
 from common.model.task import TaskState
@@ -107,7 +107,7 @@ async def test_a_new_leader_waits_for_the_instances_of_traefik_that_it_does_not_
 
 def test_the_network_of_routes_has_no_proxy_that_needs_time() -> None:
     """Not even on a node that cannot say what was asked: that network has no names."""
-    found = possible_proxies(WEB, {routes.NETWORK_ID: [DB], "app": [DB]}, (), is_served=True)
+    found = possible_proxies(WEB, {proxy_network.NETWORK_ID: [DB], "app": [DB]}, (), is_served=True)
     assert (found.networks, found.are_assumed) == ({"app"}, False)
 
 

@@ -11,7 +11,7 @@ from itertools import chain, product
 from msgspec import UNSET
 
 from common.errors import Conflict, Forbidden, Invalid, NotFound, ShoalError
-from common.model import routes
+from common.model import proxy_network
 from common.protocol.endpoint_table import (
     NetworkChange,
     NetworkItem,
@@ -295,7 +295,7 @@ def dns_scopes(record: SandboxRecord, bridge: str) -> list[NetworkScope]:
     return [
         NetworkScope(item.network_id, item.network_name, item.address.partition("/")[0])
         for item in record.spec.attachments
-        if (item.network_id != bridge or item.links) and item.network_id != routes.NETWORK_ID
+        if (item.network_id != bridge or item.links) and item.network_id != proxy_network.NETWORK_ID
     ]
 
 

@@ -11,7 +11,7 @@ What the node routes is checked by `ingress/filter_rules.py`.
 from collections.abc import Iterable
 from ipaddress import IPv4Interface, IPv4Network, ip_interface
 
-from common.model import routes
+from common.model import proxy_network
 from worker.network.model import ISOLATED
 from worker.network.netlink import expr, nft, rtnl
 from worker.network.netlink.codec import Message
@@ -42,12 +42,14 @@ def frame_filter_rules(record: SandboxRecord, node_mac: str, *, egress: bool) ->
 
 def _route_rules(record: SandboxRecord, *, egress: bool) -> list[Message]:
     """On the proxy's network, a task hears only proxies, and sends only under its own addresses."""
-    endpoint = next((one for one in record.legs if one.network_id == routes.NETWORK_ID), None)
+    endpoint = next(
+        (one for one in record.legs if one.network_id == proxy_network.NETWORK_ID), None
+    )
     if endpoint is None:
         return []
-    if endpoint.mac.startswith(routes.PROXY_MAC):
+    if endpoint.mac.startswith(proxy_network.PROXY_MAC):
         return _proxy_rules(endpoint)
-    proxy = bytes.fromhex(routes.PROXY_MAC.replace(":", ""))
+    proxy = bytes.fromhex(proxy_network.PROXY_MAC.replace(":", ""))
     mac, address = rtnl.mac_bytes(endpoint.mac), IPv4Interface(endpoint.address).ip.packed
 
     def chain(name: str, hook: int, *allowed: list[bytes]) -> list[Message]:
@@ -76,7 +78,7 @@ def _proxy_rules(endpoint: Endpoint) -> list[Message]:
         nft.add_base_chain(LINK_TABLE, name, "filter", nft.INGRESS, nft.FILTER, endpoint.name),
         *(
             nft.add_rule(LINK_TABLE, name, *expr.match_dport("tcp", at), _DROP)
-            for at in routes.PORTS
+            for at in proxy_network.PORTS
         ),
     ]
 

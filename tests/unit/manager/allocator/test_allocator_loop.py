@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from common.model import routes
+from common.model import proxy_network
 from common.model.cluster import NODE_POOL, max_node_count
 from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node, NodeStatus, Role
@@ -750,7 +750,7 @@ async def test_tasks_without_a_node_leave_addresses_for_the_routes_of_others(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(allocator, "UNPLACED_MAX", 10)
-    network = replace(build.network("routes"), id=routes.NETWORK_ID)
+    network = replace(build.network("routes"), id=proxy_network.NETWORK_ID)
     wish = NetworkAttachmentConfig(target=network.id)
     many, blog = (
         build.service(name, task=replace(build.task_spec(), networks=(wish,)))

@@ -12,8 +12,8 @@ from common.generic_resources import discrete_resource
 from common.model.mounts import Mount
 from common.model.network import ENCRYPTED, Network
 from common.model.node import EngineDescription, NodeDescription
+from common.model.proxy_network import NETWORK_ID, NETWORK_NAME, PROXY
 from common.model.route_label import parse
-from common.model.routes import NETWORK_ID, NETWORK_NAME, PROXY
 from common.model.secret import SecretSpec
 from common.model.service import Service, ServiceSpec, UpdateConfig
 from common.model.stack import StackSpec

@@ -5,7 +5,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.errors import Conflict, Invalid, NotFound
-from common.model import routes
+from common.model import proxy_network
 from common.model.extension_labels import RUN_OF, STACK
 from common.model.mounts import Mount
 from common.model.node import NodeState, VolumeInventory
@@ -67,7 +67,7 @@ async def test_a_run_gets_nothing_that_leads_requests_to_it_or_repeats_it():
     web = service("web", "", labels={"traefik.enable": "true"}, env=("A=1", "B=2"), hostname="web")
     wishes = (
         NetworkAttachmentConfig(target="net", aliases=("web",)),
-        NetworkAttachmentConfig(target=routes.NETWORK_ID),
+        NetworkAttachmentConfig(target=proxy_network.NETWORK_ID),
     )
     labels = {"shoal.route": "a.test:80", "shoal.depends_on": "db", "traefik.enable": "true"}
     spec = replace(

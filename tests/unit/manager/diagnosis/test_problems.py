@@ -5,7 +5,7 @@ import datetime as dt
 import pytest
 from msgspec.structs import replace
 
-from common.model import routes
+from common.model import proxy_network
 from common.model.access_control import AccessRole, Caller
 from common.model.base import Annotations
 from common.model.caller_context import acting_as
@@ -380,9 +380,9 @@ async def test_a_node_that_another_stack_has_filled_is_an_error_for_a_restricted
 @pytest.mark.parametrize("labels", [{"shoal.route": "shop.test:80"}, {}])
 async def test_a_proxy_that_fails_on_one_node_affects_the_services_with_routes(labels):
     web = build.service(replicas=0, labels=labels)
-    proxy = build.service(routes.PROXY, global_=True, networks=[routes.NETWORK_ID])
+    proxy = build.service(proxy_network.PROXY, global_=True, networks=[proxy_network.NETWORK_ID])
     up = build.task(proxy, slot=0, id="a", node="m1", state=TaskState.RUNNING)
-    up = replace(up, networks_attachments=(NetworkAttachment(network_id=routes.NETWORK_ID),))
+    up = replace(up, networks_attachments=(NetworkAttachment(network_id=proxy_network.NETWORK_ID),))
     failed = build.task(proxy, slot=0, id="b", node="m2", state=TaskState.REJECTED)
     objects = build.node("m1"), build.node("m2"), web, proxy, up, failed
     store = memory_store()
@@ -391,7 +391,7 @@ async def test_a_proxy_that_fails_on_one_node_affects_the_services_with_routes(l
     await store.close()
     found = await diagnose(ClusterSnapshot(view, START), view, idle_monitor(), Subject((web,)))
     errors = [one.name for one in found if one.severity == "error"]
-    assert errors == [routes.PROXY] * len(labels)
+    assert errors == [proxy_network.PROXY] * len(labels)
 
 
 @pytest.mark.parametrize(

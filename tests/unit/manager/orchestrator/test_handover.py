@@ -6,7 +6,7 @@ import datetime as dt
 import pytest
 from msgspec.structs import replace
 
-from common.model import routes
+from common.model import proxy_network
 from common.model.node import Availability, Node, NodeState
 from common.model.service import UpdateConfig
 from common.model.task import RestartPolicy, TaskState
@@ -110,16 +110,16 @@ async def test_a_drained_node_lists_its_proxy_only_on_request(full_world):
     await drain(full_world, web)
     tasks = Tasks(full_world.store)
     assert running(tasks.list({"node": ["n1"]})) == []
-    assert any(map(routes.is_proxy_task, running(tasks.list({"node": ["n2"]}))))
-    assert len(running(tasks.list({"node": ["n1"], "service": [routes.PROXY]}))) == 1
+    assert any(map(proxy_network.is_proxy_task, running(tasks.list({"node": ["n2"]}))))
+    assert len(running(tasks.list({"node": ["n1"], "service": [proxy_network.PROXY]}))) == 1
 
 
 async def test_a_failing_proxy_keeps_its_restart_delay_on_a_drained_node(full_world):
     await full_world.node("n1", availability=Availability.DRAIN)
-    full_world.agents.fails[routes.NODE_HAPROXY] = TaskState.FAILED
+    full_world.agents.fails[proxy_network.NODE_HAPROXY] = TaskState.FAILED
     await full_world.create(labels={"shoal.route": "a.test:80"})
     await asyncio.sleep(5)
-    attempts = Tasks(full_world.store).list({"node": ["n1"], "service": [routes.PROXY]})
+    attempts = Tasks(full_world.store).list({"node": ["n1"], "service": [proxy_network.PROXY]})
     assert attempts[-1].start_after is not None
 
 

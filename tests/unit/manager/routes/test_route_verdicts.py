@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.ids import IdGenerator
-from common.model import routes
+from common.model import proxy_network
 from common.model.deployment import FAILED, RUNNING, SUCCEEDED, Deployment, DeploymentStep
 from common.model.extension_labels import STACK
 from common.model.service import Endpoint, Service, ServiceBaseline, UpdateStatus
@@ -121,7 +121,7 @@ class Site:
 
     async def put_running(self, service: Service) -> None:
         task = build.task(service, id=f"{service.id}.1", node="m1", state=TaskState.RUNNING)
-        attachment = NetworkAttachment(network_id=routes.NETWORK_ID)
+        attachment = NetworkAttachment(network_id=proxy_network.NETWORK_ID)
         await self.put(service, replace(task, networks_attachments=(attachment,)))
 
     async def change(self, name: str, before, after, check: str = "/") -> None:

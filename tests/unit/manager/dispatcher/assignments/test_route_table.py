@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from common.model.base import Annotations, Object
 from common.model.certificates import Certificate
 from common.model.node import Node, NodeState
-from common.model.routes import NETWORK_ID, PROXY
+from common.model.proxy_network import NETWORK_ID, PROXY
 from common.model.service import Service
 from common.model.task import NetworkAttachment, Task, TaskState
 from common.protocol.dispatcher import Assign, EncodedAssign, decode_to_agent, encode

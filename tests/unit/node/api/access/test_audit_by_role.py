@@ -11,7 +11,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from common.errors import Forbidden
 from common.model.extension_labels import STACK
-from common.model.routes import NETWORK_ID
+from common.model.proxy_network import NETWORK_ID
 from manager.access import certificates
 from manager.audit.storage import append_from_node
 from node.api.app import make_app

@@ -9,7 +9,7 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 from msgspec.structs import replace
 
-from common.model import routes
+from common.model import proxy_network
 from common.model.alert import AlertCreate
 from common.model.remedy import command
 from common.model.service import Service
@@ -40,7 +40,9 @@ async def add_site(daemon):
     site = build.service("site", replicas=0, labels={"shoal.route": "app.test:80"})
     proxy = Service(id="proxy", spec=proxy_service.SPEC)
     task = build.task(proxy, slot=0, node="m2", state=TaskState.RUNNING)
-    task = replace(task, networks_attachments=(NetworkAttachment(network_id=routes.NETWORK_ID),))
+    task = replace(
+        task, networks_attachments=(NetworkAttachment(network_id=proxy_network.NETWORK_ID),)
+    )
     objects = (site, proxy, build.node("m2"), task)
     await daemon.manager.store.update(lambda tx: [tx.put(item) for item in objects])
 
@@ -203,7 +205,7 @@ async def test_why_the_console_and_alerts_agree(daemon, monkeypatch):
     errors = [f"error {p['Name']}: {p['Text']}" for p in listed if p["Severity"] == "error"]
     assert await first_alert(daemon) == errors
     assert "error running: answers with errors at running.test" in errors
-    assert f"error {routes.PROXY}: does not answer on m2" in errors
+    assert f"error {proxy_network.PROXY}: does not answer on m2" in errors
     assert "error crashing: 1 of 2 tasks running" in errors
     assert "error crashing: answers with errors at crashing.test" not in errors
     assert any(problem.get("TaskErrors") for problem in listed)
