@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from common.audit_context import current_audit_context
 from common.errors import Invalid, NotFound
 from common.model.caller_context import non_admin_caller
-from common.model.node import Node
+from common.model.node import Node, NodeState
 from common.model.routes import wildcard_for_host
 from common.model.service import RouteMaintenance
 from common.model.task import Task, TaskState
@@ -122,12 +122,16 @@ def nodes_with_proxy(view: View) -> list[Node]:
     return [node for node in view.find(Node) if node.id in node_ids]
 
 
+def is_down(node: Node) -> bool:
+    return node.status.state is NodeState.DOWN
+
+
 async def wait_for_proxies(
     nodes: Sequence[Node], route_names: Sequence[str], digest: str, read: ReadCounters
 ) -> list[Node]:
     """Wait until the proxies have the maintenance with `digest`, or none if that is empty.
 
-    Return the nodes that have not confirmed it within `CONFIRM_S`.
+    Return the nodes that have not confirmed it within `CONFIRM_S`. Those that are down cannot.
     """
 
     def has_confirmed(counters: Sequence[RouteTraffic]) -> bool:
@@ -140,7 +144,7 @@ async def wait_for_proxies(
             while True:
                 answers = await read(pending)
                 pending = [node for node in pending if not has_confirmed(answers.get(node.id, ()))]
-                if not pending:
+                if all(map(is_down, pending)):
                     break
                 await asyncio.sleep(_POLL_S)
     return pending

@@ -1,8 +1,5 @@
 """Implements `shoal route`, for the routes of the label shoal.route."""
 
-from collections.abc import Mapping
-from typing import Any
-
 import click
 
 from cli.client.client import Client
@@ -108,7 +105,7 @@ def begin_maintenance(client: Client, allow: tuple[str, ...], host: str) -> None
     if not answer["Proxies"]:
         text = f"the maintenance of {host} is stored, but no proxy runs; see: shoal why {PROXY}"
         raise ServicesNotReady(text, VerdictState.UNVERIFIED)
-    _check_confirmed(answer, f"the maintenance of {host}")
+    _check_confirmed(answer["Unconfirmed"], f"the maintenance of {host}")
     exception = f", except those from {', '.join(allow)}" if allow else ""
     click.echo(f"Visitors of {host} get the maintenance page{exception}.")
     if others := _other_open_hosts(client.get("/shoal/routes"), host):
@@ -121,8 +118,14 @@ def begin_maintenance(client: Client, allow: tuple[str, ...], host: str) -> None
 def end_maintenance(client: Client, host: str) -> None:
     """Let the requests for HOST reach its tasks again."""
     answer = client.delete(_maintenance_path(host))
-    _check_confirmed(answer, f"the end of the maintenance of {answer['Host']}")
+    # Unlike after `on`, a node that is down cannot let in a visitor who should stay out.
+    down = answer.get("Down", [])
+    behind = [node for node in answer["Unconfirmed"] if node not in down]
+    _check_confirmed(behind, f"the end of the maintenance of {answer['Host']}")
     click.echo(f"{answer['Host']} is open to visitors.")
+    if down:
+        note = f"Note: nodes that are down follow when they are back: {fmt.truncated_list(down)}."
+        click.echo(fmt.replace_control_chars(note))
 
 
 def _maintenance_path(host: str) -> str:
@@ -133,8 +136,8 @@ def _maintenance_path(host: str) -> str:
     return f"/shoal/routes/{host}/maintenance"
 
 
-def _check_confirmed(answer: Mapping[str, Any], change: str) -> None:
-    if nodes := answer["Unconfirmed"]:
+def _check_confirmed(nodes: list[str], change: str) -> None:
+    if nodes:
         text = (
             f"{change} is stored, but not confirmed by {fmt.truncated_list(nodes)}; a node follows "
             "as soon as it reaches the leader; see: shoal why"

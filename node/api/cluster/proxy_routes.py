@@ -106,5 +106,11 @@ class ReverseProxyRoutes:
         with acting_as(None):  # the proxy belongs to no stack
             nodes = maintenance.nodes_with_proxy(manager.store.view())
         pending = await maintenance.wait_for_proxies(nodes, names, digest, manager.route_counters)
-        unconfirmed = sorted(map(hostname_or_id, pending))
-        return json_response({"Host": host, "Proxies": len(nodes), "Unconfirmed": unconfirmed})
+        return json_response(
+            {
+                "Host": host,
+                "Proxies": len(nodes),
+                "Unconfirmed": sorted(map(hostname_or_id, pending)),
+                "Down": sorted(map(hostname_or_id, filter(maintenance.is_down, pending))),
+            }
+        )

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.cluster import Cluster
-from common.model.node import EngineDescription, Node
+from common.model.node import EngineDescription, Node, NodeState
 from common.model.secret import Config, ConfigSpec
 from common.model.service import RouteMaintenance, Service
 from common.protocol.usage_history import RouteTraffic
@@ -151,3 +151,13 @@ async def test_only_a_proxy_that_has_the_change_confirms_it(monkeypatch):
 
     assert await maintenance.wait_for_proxies(nodes, ["a.test"], "digest", read) == nodes[1:]
     assert await maintenance.wait_for_proxies(nodes, ["a.test"], "", read) == nodes[::2]
+
+
+async def test_nobody_waits_for_a_node_that_is_down():
+    nodes = [build.node("m1", id="m1"), build.node("m3", id="m3", state=NodeState.DOWN)]
+    answers = [{"m1": [RouteTraffic(route="a.test", requests=0, errors=0, latency_s=0)]}, {}]
+
+    async def read(_):
+        return answers.pop()
+
+    assert await maintenance.wait_for_proxies(nodes, ["a.test"], "", read) == nodes[1:]
