@@ -45,13 +45,14 @@ def deployment_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         latest = deployments[0]
         is_recent = latest.state == RUNNING and now - latest.created_at < SLOW
         if latest.state != SUCCEEDED and not is_recent:
-            yield from _problems(view, deployments, now)
+            yield from _problems(snapshot, deployments)
         is_unverified = latest.verdict is VerdictState.UNVERIFIED  # it gets no mark in the history
         if is_unverified and (failure := late_failures.find_failure(view, latest, now)):
             yield _bad_release(deployments, _HAS_FAILED, [failure.text], failure.task.updated_at)
 
 
-def _problems(view: View, deployments: Sequence[Deployment], now: dt.datetime) -> Iterator[Problem]:
+def _problems(snapshot: ClusterSnapshot, deployments: Sequence[Deployment]) -> Iterator[Problem]:
+    view, now = snapshot.view, snapshot.now
     latest = deployments[0]
     if runs_well_again(view, latest, now):  # whatever has befallen its other services
         return
@@ -76,6 +77,7 @@ def _problems(view: View, deployments: Sequence[Deployment], now: dt.datetime) -
                 if step.is_changed and service.state is ProgressState.UNVERIFIED
             }
         is_mended = not held and len(ready | overtaken) == len(steps)
+        is_mended = is_mended and not _has_left_a_page_failing(snapshot, latest)
         is_replaced = bool(changed) and changed <= overtaken
         by_hand = (step for step, _ in steps if step.name in changed & overtaken)
         if is_replaced or (is_mended and all(_is_repaired(view, step) for step in by_hand)):
@@ -104,6 +106,18 @@ def _problems(view: View, deployments: Sequence[Deployment], now: dt.datetime) -
         reasons=tuple(text for text in reasons if isinstance(text, str) and text),
         remedy=join_remedies(OR, [*back, "correct the cause, and " + again]),
     )
+
+
+def _has_left_a_page_failing(snapshot: ClusterSnapshot, release: Deployment) -> bool:
+    """Whether a route or port of the stack has not worked once since `release` has ended."""
+    readings = snapshot.routes
+    if readings is None or release.finished_at is None:
+        return False
+    ended_at = readings.pages.at - (snapshot.now - release.finished_at).total_seconds()
+    members = {step.service_id for step in release.steps}
+    pages = (page for page in readings.watched if page.service_id in members and page.tasks)
+    results = filter(None, (readings.pages.results.get(page.name) for page in pages))
+    return any(result.failures and result.failing_since <= ended_at for result in results)
 
 
 def _is_repaired(view: View, step: DeploymentStep) -> bool:

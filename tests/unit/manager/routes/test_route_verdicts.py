@@ -20,6 +20,7 @@ from common.protocol.port_checks import PortReport, TriedPorts
 from common.protocol.usage_history import RouteTraffic
 from common.readiness_verdict import VerdictState
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.diagnosis.deployment_problems import deployment_problems
 from manager.diagnosis.route_probes import QUICK_S, exposed_services, probe_now
 from manager.diagnosis.route_problems import probed_problems
 from manager.dispatcher.requests.port_checks import PortChecks
@@ -171,13 +172,13 @@ class Site:
         await asyncio.sleep(1)
         return state
 
-    async def severities(self) -> list[str]:
+    async def severities(self, check=probed_problems) -> list[str]:
         view = self.store.view()
         routed = exposed_services(view)
         async with asyncio.timeout(3):
             await probe_now(self.monitor, view, routed, QUICK_S)
         readings = read_routes(self.monitor, view, routed, is_hurried=True)
-        problems = probed_problems(ClusterSnapshot(view, self.clock.now(), routes=readings))
+        problems = check(ClusterSnapshot(view, self.clock.now(), routes=readings))
         return [problem.severity for problem in problems]
 
 
@@ -225,6 +226,19 @@ async def site(monkeypatch) -> AsyncIterator[Site]:
 async def test_verdict_and_diagnosis(site, name, before, after, check, state, severities) -> None:
     await site.change(name, before, after, check)
     assert (await site.state(name), await site.severities()) == (state, severities)
+
+
+async def test_a_failed_deployment_is_blamed_until_its_page_has_worked_once(site: Site) -> None:
+    await site.deploy(200)
+    assert await site.deploy(500) is VerdictState.FAILED
+    view = site.store.view()
+    failed, web = view.get(Deployment, "d2"), view.get(Service, "web")
+    number = revisions.current_revision(web).number
+    step = replace(failed.steps[0], is_changed=True, applied_at=failed.created_at, revision=number)
+    await site.put(replace(failed, steps=(step,)))
+    for site.answer, severities in ((500, ["error"]), (200, []), (500, [])):
+        await asyncio.sleep(600)
+        assert await site.severities(deployment_problems) == severities
 
 
 async def test_an_answer_by_an_old_task_proves_nothing(site: Site) -> None:
