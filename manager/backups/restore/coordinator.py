@@ -19,7 +19,7 @@ from common.volumes import service_kind
 from manager.backups.repository import RemoteRepository, find_backup_plan
 from manager.backups.restore import other_stack, recovery_groups, replicated_groups, silent_homes
 from manager.backups.restore.from_backup_job import JobRestoreSource, TaskLogReader
-from manager.backups.restore.from_repository import RepositorySource
+from manager.backups.restore.from_repository import RepositorySource, SnapshotLists
 from manager.backups.restore.new_members import NewMembers
 from manager.backups.restore.placement import (
     check_no_stranded_volumes,
@@ -102,9 +102,15 @@ class RestoreCoordinator:
         changes = await self.prepare(request)
         return silent_homes.left_by(self._store.view(), changes)
 
-    async def prepare(self, *requests: RestoreRequest, reserved: int = 0) -> list[PreparedChange]:
-        """Return a change for each request, node and source. Others need `reserved` bytes there."""
-        asked = [(request, part) for request in requests for part in await self._parts(request)]
+    async def prepare(
+        self, *requests: RestoreRequest, reserved: int = 0, lists: SnapshotLists | None = None
+    ) -> list[PreparedChange]:
+        """Return a change for each request, node and source. Others need `reserved` bytes there.
+
+        Calls that share `lists` do not list the repository again.
+        """
+        lists = lists or SnapshotLists()
+        asked = [(one, part) for one in requests for part in await self._parts(one, lists)]
         parts = [part for _, part in asked]
         ids = multi_node_changes.per_node_change_ids(self._ids.new(), len(parts))
         changes = [await self._plan(*pair, id) for pair, id in zip(asked, ids, strict=True)]
@@ -130,11 +136,11 @@ class RestoreCoordinator:
         ready = [node for node in view.all(Node) if is_ready(view, node.id)]
         if (node := max(ready, key=lambda one: one.id == home, default=None)) is None:
             raise Conflict("no node is ready; see: shoal why")
-        source = RepositorySource(view, repository, self._moves.disks, request)
+        source = RepositorySource(view, repository, self._moves.disks, request, SnapshotLists())
         snapshot = (await source.choose_snapshots(node.id, [volume]))[volume]
         return node.id, BackupDownload(repository.plan.kit.repository, snapshot, path)
 
-    async def _parts(self, request: RestoreRequest) -> list[NodeRestorePlan]:
+    async def _parts(self, request: RestoreRequest, lists: SnapshotLists) -> list[NodeRestorePlan]:
         view, parts, excluded = self._store.view(), list[NodeRestorePlan](), dict[str, str]()
         if request.volumes:
             selection = select_volumes(view, request.volumes)
@@ -164,7 +170,7 @@ class RestoreCoordinator:
             }
         elif volumes:
             volumes = replicated_groups.with_all_members(view, request, volumes)
-            source = RepositorySource(view, self._repository(), self._moves.disks, request)
+            source = RepositorySource(view, self._repository(), self._moves.disks, request, lists)
             planned = await source.plan_restores(volumes, is_stack=bool(selection.stack))
             parts += replicated_groups.hold_all_members(view, planned)
         if not parts:

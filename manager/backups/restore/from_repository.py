@@ -29,6 +29,27 @@ from manager.volume_operations.prepared_change import Progress
 from manager.volume_rules import consumers, member_volumes, records
 
 
+class SnapshotLists:
+    """What each node has found in the repository, for all restores of one request.
+
+    A listing starts restic, which takes seconds, or much longer if the repository does not answer.
+    """
+
+    def __init__(self) -> None:
+        self._found: dict[str, list[Snapshot] | Conflict] = {}
+
+    async def read(self, repository: RemoteRepository, node_id: str) -> list[Snapshot]:
+        if node_id not in self._found:
+            try:
+                self._found[node_id] = await repository.snapshots(node_id)
+            except Conflict as error:
+                self._found[node_id] = error
+        found = self._found[node_id]
+        if isinstance(found, Conflict):
+            raise found
+        return found
+
+
 class RepositorySource:
     """Serves one request."""
 
@@ -38,7 +59,9 @@ class RepositorySource:
         repository: RemoteRepository,
         disks: NodeVolumeClient,
         request: RestoreRequest,
+        lists: SnapshotLists,
     ) -> None:
+        self._lists = lists
         self._view = view
         self._repository = repository
         self._disks = disks
@@ -114,7 +137,7 @@ class RepositorySource:
     ) -> dict[str, Snapshot]:
         """Return the snapshots for `volumes`, as of one version. `reader` is the id of a node."""
         view, request = self._view, self._request
-        snapshots = await self._repository.snapshots(reader)
+        snapshots = await self._lists.read(self._repository, reader)
         names = {volume: member_volumes.backup_name(view, volume) for volume in volumes}
         source = request.source and member_volumes.backup_name(view, request.source)
         wanted = [*dict.fromkeys(names.values())]

@@ -18,6 +18,7 @@ from manager.api.nodes import find_node
 from manager.backups import coverage
 from manager.backups.restore import recovery_groups, silent_homes
 from manager.backups.restore.coordinator import RestoreCoordinator
+from manager.backups.restore.from_repository import SnapshotLists
 from manager.backups.restore.recovery_groups import RecoveryGroup
 from manager.backups.restore.request import RestoreRequest
 from manager.backups.restore.silent_homes import SilentHome, WaitingVolume
@@ -28,7 +29,7 @@ from manager.volume_operations import move_plan
 from manager.volume_operations.prepared_change import PreparedChange, Progress
 from manager.volume_rules import record_updates, remedies, spare_volumes
 
-NODES_TRIED_MAX = 3  # for each group, since each try reads the repository
+NODES_TRIED_MAX = 3  # for each group, since each try asks a node, and is a dry run
 ANY_NODE = "any node"  # the scheduler chooses it, if nothing is restored
 
 
@@ -48,6 +49,7 @@ class NodeRecovery:
         self._store = store
         self._view = view = store.view()
         self._restores = restores
+        self._lists = SnapshotLists()
         self._node = _find_lost_node(view, node)
         self._may_be_empty = may_be_empty
         self._old_home_flags = tuple(old_home_flags)
@@ -177,7 +179,9 @@ class NodeRecovery:
         for node in usable[:NODES_TRIED_MAX]:
             request = self._request(group, nodes.unique_name_or_id(view, node.id))
             try:
-                return await self._restores.prepare(request, reserved=reserved[node.id])
+                return await self._restores.prepare(
+                    request, reserved=reserved[node.id], lists=self._lists
+                )
             except Conflict as error:
                 errors.append(error)
         raise next(iter(errors), Conflict("no other node takes tasks; see: shoal node ls"))

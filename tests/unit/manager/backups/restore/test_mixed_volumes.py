@@ -252,6 +252,22 @@ async def test_restores_go_where_they_fit_together(disks, nodes):
     assert not stopped(disks)
 
 
+@pytest.mark.parametrize("error", ["", "the repository does not answer"])
+async def test_a_node_lists_the_repository_once_for_all_volumes(disks, nodes, error):
+    names = "abcdef"
+    for name in names:
+        await create(disks, f"{name}_db", f"{name}_data")
+    await back_up(nodes)
+    await disks.node("n1", state=NodeState.DOWN)
+    nodes.tasks.clear()
+    nodes.error = error
+    plan = await recover(nodes)
+    assert [error in one.obstacle for one in plan.values()] == [True] * len(names)
+    assert len(stopped(disks)) == (len(names) if error else 0)
+    requests = 1 if error else 2  # the plan, and the restore
+    assert len(nodes.done(actions.LIST)) == requests * (len(disks.on) - 1)
+
+
 @pytest.mark.parametrize(("seconds", "is_reported"), [(-60, False), (60, True)])
 async def test_only_files_from_after_the_backup_are_newer(disks, nodes, seconds, is_reported):
     await create(disks, "a_web", "uploads")
