@@ -26,7 +26,13 @@ from worker.backups.snapshot_tags import (
     restic_backup_options,
     volume_path_in_snapshot,
 )
-from worker.backups.sparse_files import HOLES_MIN, SparseLayout, layout_from_tags, measure_layout
+from worker.backups.sparse_files import (
+    HOLES_MIN,
+    SparseLayout,
+    layout_from_tags,
+    layout_tags,
+    measure_layout,
+)
 
 
 class _Message(msgspec.Struct, frozen=True):
@@ -48,6 +54,10 @@ def _complete_snapshots(listing: Sequence[ResticSnapshot]) -> list[Snapshot]:
     return sorted(filter(None, map(parse_snapshot, complete)), key=lambda one: one.made_at)
 
 
+def _layout_tags(listing: Sequence[ResticSnapshot]) -> dict[str, tuple[str, ...]]:
+    return {one.id: layout_tags(one.tags or ()) for one in listing}
+
+
 class Restic:
     """Works with one repository for one task. All methods raise ShoalError and OSError.
 
@@ -64,9 +74,10 @@ class Restic:
         self.repository = repository
         self.sent_bytes = 0  # what `backup` has added to the repository
         self.notes: list[str] = []  # for the user
+        # Of the last listing, by id. An id is a hash that covers the tags, so they never change.
+        self.layout_tags: dict[str, tuple[str, ...]] = {}
         self._progress = progress
         self._copied = 0  # by the commands that have ended
-        self._tags: dict[str, tuple[str, ...]] = {}  # by the id of the snapshot
         self._run = partial(host.run, repository)
 
     async def open_repository(self, *, create: bool = False) -> str:
@@ -83,7 +94,9 @@ class Restic:
 
     async def snapshots(self) -> list[Snapshot]:
         """Return the complete snapshots that Shoal has made, oldest first."""
-        return await read_in_thread(_complete_snapshots, await self._list())
+        listing = await self._list()
+        self.layout_tags = await read_in_thread(_layout_tags, listing)
+        return await read_in_thread(_complete_snapshots, listing)
 
     async def _list(self) -> list[ResticSnapshot]:
         command = ResticCommand(["snapshots", "--json"], writes=False, quiet_s=SHORT_QUIET_S)
@@ -228,9 +241,9 @@ class Restic:
         await self._run(ResticCommand(arguments, writes=False, on_line=lambda _: None))
 
     async def sparse_layout(self, snapshot: Snapshot) -> SparseLayout:
-        if snapshot.size >= HOLES_MIN and snapshot.id not in self._tags:
-            self._tags = {listed.id: listed.tags or () for listed in await self._list()}
-        return layout_from_tags(self._tags.get(snapshot.id, ()), snapshot.size)
+        if snapshot.size >= HOLES_MIN and snapshot.id not in self.layout_tags:
+            self.layout_tags = _layout_tags(await self._list())
+        return layout_from_tags(self.layout_tags.get(snapshot.id, ()), snapshot.size)
 
     async def run_with_output_mount(
         self, arguments: Sequence[str], mount: Mount, size: int

@@ -47,6 +47,11 @@ class ResticLsEntry(msgspec.Struct, frozen=True):
     mtime: dt.datetime | None = None
 
 
+def layout_tags(tags: Iterable[str]) -> tuple[str, ...]:
+    """Return those of `tags` that `layout_from_tags` reads."""
+    return tuple(tag for tag in tags if tag.startswith(("room=", "holes=")))
+
+
 def layout_from_tags(tags: Iterable[str], size: int) -> SparseLayout:
     """Return the layout of a snapshot with `size` bytes. Release 0.4.0 has stored none."""
     room, holes = size, {}

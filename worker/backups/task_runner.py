@@ -26,6 +26,7 @@ class BackupTaskRunner:
         self._host = host
         self._cluster = cluster
         self._last_backups: dict[str, tuple[str, LastBackup]] = {}
+        self._layout_tags: dict[str, tuple[str, ...]] = {}  # so that MEASURE need not list again
         self.kept = KeptCopies()
         host.engine.volumes.on_gone = self.kept.delete_for_volume
 
@@ -50,6 +51,7 @@ class BackupTaskRunner:
                 return BackupResult(repository_id=id, notes=notes)
             case backups.LIST:
                 found = tuple(await restic.snapshots())
+                self._layout_tags = restic.layout_tags
                 return BackupResult(snapshots=found, notes=tuple(restic.notes))
             case backups.SAVE:
                 return await back_up_volumes(restic, task, self._last_backups, self.kept)
@@ -58,6 +60,7 @@ class BackupTaskRunner:
             case backups.CHECK_CLUSTER if self._cluster is not None:
                 return await check_cluster_backup(restic, task, self._cluster)
             case backups.MEASURE:
+                restic.layout_tags = self._layout_tags
                 return BackupResult(needed_bytes=await measure_restore_size(restic, task.volumes))
             case backups.RESTORE:
                 await restore_volumes(restic, task.volumes)
