@@ -160,12 +160,9 @@ class NodeRecovery:
         return self._emptied(group, ANY_NODE)
 
     def _emptied(self, group: RecoveryGroup, to: str) -> list[WaitingVolume]:
-        stay = f"It starts empty, and its files stay on {nodes.hostname_or_id(self._node)}"
-        reasons = dict.fromkeys(group.disposable, "it has the label shoal.backup=off")
-        reasons |= {name: _lack(self._view, name) for name in group.unsaved}
         return [
-            replace(self._stays(name, f"{reason}. {stay}"), to=to, is_emptied=True)
-            for name, reason in reasons.items()
+            replace(self._stays(name, _price(self._view, name, self._node)), to=to, is_emptied=True)
+            for name in group.emptied
         ]
 
     async def _choose_node(
@@ -220,7 +217,20 @@ async def _done() -> AsyncGenerator[Progress, None]:
     yield Progress(is_done=True)
 
 
+def _price(view: View, volume: str, old: Node) -> str:
+    """Return why `volume` starts empty, and what becomes of its files."""
+    home = nodes.hostname_or_id(old)
+    stay = f"It starts empty, and its files stay on {home}"
+    if recovery_groups.is_disposable(view, volume):
+        return f"it has the label shoal.backup=off. {stay}"
+    if is_bind_record_name(volume):
+        return f"{_lack(view, volume)}. {stay}"
+    return f"{_lack(view, volume)}. {stay}; to go back to them when it returns, see: shoal why"
+
+
 def _lack(view: View, volume: str) -> str:
+    if recovery_groups.is_presumed_cache(view, volume):
+        return "it has the label shoal.backup=off, but also the data of Redis, such as queued jobs"
     if is_bind_record_name(volume):
         return "it is a bind mount, which no backup covers"
     if recovery_groups.has_backups_off(view, volume):

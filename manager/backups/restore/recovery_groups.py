@@ -10,7 +10,7 @@ from common.model.remedy import Remedy
 from common.model.service import Service
 from common.model.volume import CopyState, VolumeRecord, is_bind_record_name
 from common.volumes import service_kind
-from common.volumes.database_table import REDIS
+from common.volumes.database_table import REDIS, DatabaseKind
 from manager.backups import coverage
 from manager.queries.backup_job_template import find_backup_template
 from manager.specs import local_volumes
@@ -52,8 +52,16 @@ class RecoveryGroup(NamedTuple):
 
 
 def is_disposable(view: View, volume: str) -> bool:
-    """Whether `volume` may start empty, although the user has not named it."""
-    return has_backups_off(view, volume) and not _has_database(view, volume)
+    """Whether `volume` may start empty without a question, and nothing guards its old files."""
+    return has_backups_off(view, volume) and not _databases(view, volume)
+
+
+def is_presumed_cache(view: View, volume: str) -> bool:
+    """Whether `volume` is that of a Redis without backups, which may also be a queue.
+
+    So only `node recover`, which asks first, lets it start empty, and its old files stay guarded.
+    """
+    return has_backups_off(view, volume) and _databases(view, volume) == {REDIS}
 
 
 def has_backups_off(view: View, volume: str) -> bool:
@@ -64,16 +72,16 @@ def has_backups_off(view: View, volume: str) -> bool:
     return not any(find_backup_template(view, service) for service in users)
 
 
-def _has_database(view: View, volume: str) -> bool:
-    """Its backups may be off because of dumps elsewhere, which an empty one could even replace.
+def _databases(view: View, volume: str) -> set[DatabaseKind | None]:
+    """Return the servers with their data in `volume`. None stands for an unknown kind.
 
-    Redis without backups is taken for a cache.
+    Their backups may be off because of dumps elsewhere, which an empty one could even replace.
     """
-    return any(
-        consumers.is_server_on_volume(service, volume)
+    return {
+        service_kind.classify_service(service).database
         for service in consumers.services_mounting(view, volume)
-        if service_kind.classify_service(service).database is not REDIS
-    )
+        if consumers.is_server_on_volume(service, volume)
+    }
 
 
 def waiting_services(view: View, node_id: str) -> dict[str, list[Service]]:
@@ -105,7 +113,9 @@ def find_group(view: View, node_id: str, volume: str) -> RecoveryGroup | None:
                 linked = _linked_volumes(view, node_id, service, name)
                 names += (other for other in linked if other not in names)
     names.sort()
-    disposable = [name for name in names if is_disposable(view, name)]
+    disposable = [
+        name for name in names if is_disposable(view, name) or is_presumed_cache(view, name)
+    ]
     saved = [name for name in names if _is_saved(view, node_id, name)]
     unsaved = [name for name in names if name not in (*saved, *disposable)]
     return RecoveryGroup(tuple(saved), tuple(disposable), tuple(unsaved), services)
@@ -120,9 +130,23 @@ def recovery_remedy(view: View, node_id: str, volume: str) -> Remedy | None:
         if by_version := remedies.last_good_remedy(view, name):
             return by_version
     priced = volume if volume in group.saved else group.saved[0]
+    disposable = dict.fromkeys((*group.disposable, *_presumed_caches_beside(view, node_id, group)))
     return remedies.recover_remedy(
-        view, priced, node_id, disposable=group.disposable, unsaved=group.unsaved
+        view, priced, node_id, disposable=[*disposable], unsaved=group.unsaved
     )
+
+
+def _presumed_caches_beside(view: View, node_id: str, group: RecoveryGroup) -> list[str]:
+    """Return those on the node in the stacks of `group`, as the same command empties them."""
+    stacks = {consumers.service_stack(service.spec) for service in group.services.values()} - {""}
+    return [
+        name
+        for stack in sorted(stacks)
+        for service in view.find(Service, stack=stack)
+        for name in local_volumes.volume_record_names(service)
+        if is_presumed_cache(view, name)
+        if (own := find_group(view, node_id, name)) is not None and not own.unsaved
+    ]
 
 
 def followers(view: View, node_id: str, emptied: Collection[str]) -> list[Service]:

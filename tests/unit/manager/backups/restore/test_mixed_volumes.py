@@ -316,9 +316,11 @@ async def test_a_database_without_backups_starts_empty_only_by_name(disks, nodes
     assert "volume data" in why(nodes)
 
 
-async def test_the_restore_of_another_volume_does_not_empty_a_database(disks, nodes):
-    data = without_backups("data", "/var/lib/postgresql/data")
-    await create_database(disks, "postgres:17", data, mount("dumps"))
+@pytest.mark.parametrize(
+    ("image", "target"), [("postgres:17", "/var/lib/postgresql/data"), ("redis:7", "/data")]
+)
+async def test_the_restore_of_another_volume_does_not_empty_a_database(disks, nodes, image, target):
+    await create_database(disks, image, without_backups("data", target), mount("dumps"))
     await back_up(nodes)
     await disks.node("n1", state=NodeState.DOWN)
     assert "data is on n1, dumps is on n2" in await nodes.restore("dumps", to="n2")
@@ -326,11 +328,21 @@ async def test_the_restore_of_another_volume_does_not_empty_a_database(disks, no
     assert "data" not in started_empty(disks)
 
 
-async def test_redis_without_backups_is_a_cache(disks, nodes):
-    await create_database(disks, "redis:7", without_backups("data", "/data"))
+@pytest.mark.parametrize("others", [(), (mount("dumps"),)])
+async def test_redis_starts_empty_with_a_warning_and_a_way_back(disks, nodes, others):
+    await create_database(disks, "redis:7", without_backups("data", "/data"), *others)
+    await create(disks, "a_web", "uploads")
+    await create(disks, "b_web", "pages")
+    await back_up(nodes)
     await disks.node("n1", state=NodeState.DOWN)
-    await recover(nodes)
+    named = "without the files of data: shoal node recover n1"
+    assert why(nodes).count(named) == 1 + len(others)  # not for the other stack
+    assert "queued jobs" in (await recover(nodes))["data"].obstacle
     assert not stopped(disks)
+
+    await disks.node("n1", state=NodeState.READY)
+    assert disks.marks["n1"]["data"].is_kept
+    assert "go back to them: shoal volume set-home data n1" in why(nodes)
 
 
 async def test_a_volume_is_restored_if_one_of_its_writers_wants_backups(disks, nodes):
