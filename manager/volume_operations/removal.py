@@ -189,14 +189,7 @@ class VolumeRemoval:
 
     async def prepare(self, name: str, *, node: str = "", stack: str = "") -> list[VolumeCopyInfo]:
         """Return `select_copies_to_remove`, if all their nodes answer and no container has them."""
-        found = select_copies_to_remove(
-            self._store.view(),
-            name,
-            node=node,
-            stack=stack,
-            caller=self._caller,
-            skips_absent=self._skips_absent,
-        )
+        found = self._select(name, node, stack)
         there = [copy for copy in found if not _is_missing(self._store.view(), copy)]
         there = [copy for copy in there if not self._is_skipped(copy)]
         there, silent = await sizes.with_sizes(self._asks, there)
@@ -212,14 +205,7 @@ class VolumeRemoval:
                     f"nothing was removed. First run there: shoal rm {' '.join(copy.containers)}"
                 )
         # The nodes may have taken long, and a service may have come meanwhile.
-        again = select_copies_to_remove(
-            self._store.view(),
-            name,
-            node=node,
-            stack=stack,
-            caller=self._caller,
-            skips_absent=self._skips_absent,
-        )
+        again = self._select(name, node, stack)
         if {(c.name, c.node_id) for c in again} != {(c.name, c.node_id) for c in found}:
             raise Conflict(f"the copies of volume {name} have just changed; try again")
         return found
@@ -234,6 +220,12 @@ class VolumeRemoval:
                 yield RemovalStep(name=copy.name, node=copy.node, error=text)
                 return
         yield RemovalStep(is_done=True)
+
+    def _select(self, name: str, node: str, stack: str) -> list[VolumeCopyInfo]:
+        view = self._store.view()
+        return select_copies_to_remove(
+            view, name, node=node, stack=stack, caller=self._caller, skips_absent=self._skips_absent
+        )
 
     def _is_skipped(self, copy: VolumeCopyInfo) -> bool:
         return self._skips_absent and _is_absent_old_copy(copy)
