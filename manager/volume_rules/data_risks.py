@@ -353,8 +353,10 @@ def _check_writers(view: View, service: Service, record: VolumeRecord) -> Iterat
     volume, stack = record.id, consumers.service_stack(service.spec)
     if not consumers.is_always_on(service) or not consumers.writable_mounts(service, volume):
         return
+    if consumers.allows_multiple_writers(service):
+        return
     for other in filter(consumers.is_always_on, consumers.all_services_mounting(view, volume)):
-        if other.id == service.id or consumers.allows_multiple_writers(service, other):
+        if other.id == service.id or consumers.allows_multiple_writers(other):
             continue
         rivalry = consumers.classify_conflict(volume, service, other)
         if rivalry is WriterConflict.TWINS and not consumers.may_write_together(
