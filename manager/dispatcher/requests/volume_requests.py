@@ -5,18 +5,22 @@ the caller gets an error.
 """
 
 import asyncio
+import weakref
 from collections.abc import Callable
 
 from msgspec.structs import replace
 
 from common.errors import Conflict, Unavailable
 from common.ids import IdGenerator
-from common.protocol.local_volumes import CANCEL, VolumeReply, VolumeRequest
+from common.protocol.local_volumes import BACKUPS, CANCEL, SWAP, VolumeReply, VolumeRequest
 from common.protocol.timeouts import WORK_S
 from common.waiting import wait_for_event
 from manager.dispatcher.requests.pending import OPEN_MAX, PendingRequests, Reply
 
 COPIES_MAX = 64  # further copies of a node are checked in its next session
+# One command sends a restore and a swap for each of its volumes, but a node refuses more than 16
+# open requests. So only this many of each are open at a node, and the others wait for their turn.
+TURNS_MAX = 6
 
 Progress = Callable[[VolumeReply], object]
 
@@ -29,6 +33,8 @@ class VolumeRequests:
         self._requests = requests
         self._copies: dict[str, tuple[str, ...]] = {}  # by node id, until they are checked
         self._has_copies = asyncio.Event()
+        # By node id and action. An entry lasts as long as a request holds or awaits it.
+        self._turns = weakref.WeakValueDictionary[tuple[str, str], asyncio.Semaphore]()
 
     async def request(
         self, node_id: str, request: VolumeRequest, progress: Progress = lambda _: None
@@ -42,6 +48,14 @@ class VolumeRequests:
         unfinished, or if the node is disconnected or sends no reply for `WORK_S` seconds. After an
         error or a cancellation, a connected node is told to stop working on the request.
         """
+        if request.action not in (BACKUPS, SWAP):
+            return await self._send(node_id, request, progress)
+        action = request.backup.action if request.backup else request.action
+        turns = self._turns.setdefault((node_id, action), asyncio.Semaphore(TURNS_MAX))
+        async with turns:
+            return await self._send(node_id, request, progress)
+
+    async def _send(self, node_id: str, request: VolumeRequest, progress: Progress) -> VolumeReply:
         if self._requests.is_full(VolumeRequest):
             raise Unavailable(f"{OPEN_MAX} requests about volumes are open; try again in a moment")
         request = replace(request, request_id=self._ids.new())

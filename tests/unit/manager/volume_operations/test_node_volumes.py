@@ -7,17 +7,28 @@ import pytest
 
 from common.errors import Conflict, Unavailable
 from common.ids import IdGenerator
+from common.model.backups import Repository
 from common.model.mounts import Mount
 from common.model.node import EngineDescription, NodeDescription
 from common.model.task import ContainerSpec, TaskSpec
+from common.protocol.backups import RESTORE, BackupTask
 from common.protocol.dispatcher import LogEnd
-from common.protocol.local_volumes import CANCEL, LIST, LocalVolume, VolumeReply, VolumeRequest
+from common.protocol.local_volumes import (
+    BACKUPS,
+    CANCEL,
+    LIST,
+    SWAP,
+    LocalVolume,
+    VolumeReply,
+    VolumeRequest,
+)
 from manager.dispatcher.requests.pending import PendingRequests
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.store.node_version_checks import require_min_release
 from manager.volume_operations.node_volumes import services_using_volume
 from tests.support import build
 from tests.support.fakes.memory_proposer import memory_store
+from worker.agent.session import REQUEST_LIMITS
 
 ASKED = VolumeRequest(request_id="", action=LIST)
 
@@ -59,6 +70,21 @@ async def test_the_last_reply_counts_even_if_the_session_ends_right_after_it() -
     node.table.on_reply("n1", VolumeReply(request_id=id, is_done=True))
     node.table.on_disconnected("n1")
     assert (await task).is_done
+
+
+async def test_many_restores_and_swaps_leave_a_node_room_for_other_requests() -> None:
+    node = Node()
+    task = BackupTask(action=RESTORE, repository=Repository(address="/backups", password="x"))
+    restore = VolumeRequest(request_id="", action=BACKUPS, backup=task)
+    wanted = [*[restore] * 40, *[VolumeRequest(request_id="", action=SWAP)] * 40, ASKED]
+    replies = asyncio.gather(*(node.requests.request("n1", one) for one in wanted))
+    await asyncio.sleep(1)
+    assert {one.action for one in node.sent} == {BACKUPS, SWAP, LIST}
+    while node.sent:
+        assert len(node.sent) < REQUEST_LIMITS[VolumeRequest][0]
+        node.table.on_reply("n1", VolumeReply(request_id=node.sent.pop(0).request_id, is_done=True))
+        await asyncio.sleep(0.1)
+    assert [one.is_done for one in await replies] == [True] * len(wanted)
 
 
 async def test_a_reply_of_another_kind_is_ignored() -> None:
