@@ -14,6 +14,7 @@ from manager.volume_operations.change_state import suspended_services
 from manager.volume_operations.prepared_change import PreparedChange, Progress
 
 POLL_S = 0.5
+_OTHER_FAILED = "has not succeeded"  # in the error of a part that fails only because another has
 
 Reports = AsyncGenerator[Progress, None]
 
@@ -35,7 +36,7 @@ def with_commit_barrier(store: Store, parts: Sequence[PreparedChange]) -> list[P
     def check_others() -> None:
         for part in parts:
             if not suspended_services(store.view(), part.change.id):
-                raise Conflict(f"the {part.title} has not succeeded")
+                raise Conflict(f"the {part.title} {_OTHER_FAILED}")
 
     async def work(part: PreparedChange) -> Reports:
         assert part.work is not None
@@ -89,6 +90,8 @@ async def _merge(streams: Sequence[Reports]) -> Reports:
         for stream in streams:
             await stream.aclose()
     if failures:
-        yield replace(failures[0], error="\n".join(one.error for one in failures))
+        # matches text: only to put the cause first, which dozens of its effects would hide
+        errors = sorted((one.error for one in failures), key=lambda text: _OTHER_FAILED in text)
+        yield replace(failures[0], error="\n".join(errors))
     else:
         yield Progress(is_done=True)
