@@ -34,7 +34,11 @@ from worker.images.registry.peer_layer_fetcher import LayerPeers
 from worker.images.spare_images import SpareImageKeeper
 from worker.pressure.disk_tasks import AgentTasks, TaskFiles
 from worker.pressure.resource_reporter import ResourceReporter
+from worker.projects.project_hook import ProjectHook
+from worker.projects.project_mounts import ProjectMounts
 from worker.proxy.node_proxy import NodeProxy
+from worker.proxy.proxy_gate import ProxyGate
+from worker.proxy.proxy_hook import ProxyHook
 from worker.prune_protection import resources_used_by_tasks
 from worker.volumes.cluster_volumes import ClusterVolumes
 from worker.volumes.request_handler import VolumeRequestHandler
@@ -52,19 +56,22 @@ def make_agent(
     membership: ClusterMembership,
 ) -> Agent:
     """Return a new agent for this node. It connects to the managers through `membership`."""
-    handlers = _handlers(worker, config, clock, membership)
+    node_of = partial(worker.networks.node_id_by_address, NETWORK_ID)
+    proxy = NodeProxy(config.run_dir / "proxy", node_of)
+    handlers = _handlers(worker, config, clock, membership, proxy)
     description = _Description(
         worker,
         partial(describe_node, config, version),
         membership,
         handlers.volumes,
-        handlers.proxy,
+        proxy,
     )
     ask_layer = partial(layer_transfer.request_layer, membership.trust.client)
 
     async def peers(task: Task) -> LayerPeers:
         return _layer_peers(membership, await handlers.holders.peers_for_task(task.id))
 
+    projects = ProjectMounts(worker.agent_directory / "project", worker.engine, worker.images)
     executor = EngineExecutor(
         worker.engine,
         worker.images,
@@ -74,9 +81,8 @@ def make_agent(
         stop_grace_s=config.stop_grace_s,
         access=config.resource_access,
         peers=peers,
-        proxy=handlers.proxy,
         sockets=handlers.sockets,
-        project_directory=worker.agent_directory / "project",
+        hooks=(ProxyHook(proxy), ProjectHook(projects, handlers.files)),
         archive=worker.log_archive,
         is_backend=worker.networks.is_backend,
         download=partial(_download_backup, worker, config),
@@ -91,13 +97,14 @@ def make_agent(
         rng=rng,
         evictions=worker.disk_guard,
     )
-    agent = Agent(membership, host, executor, handlers)
+    gate = ProxyGate(proxy, executor.container_with_visible_sockets)
+    agent = Agent(membership, host, executor, handlers, gate=gate)
     worker.images.managers = lambda: _other_managers(membership.state, rng), ask_layer
     worker.task_needs = lambda: resources_used_by_tasks(agent.unfinished_tasks(), description.now())
     tasks = AgentTasks(agent.find_task, agent.unfinished_tasks, executor.remove)
     worker.reclaimer.tasks = TaskFiles(worker.engine, tasks)
     worker.images.service_images = None
-    worker.route_counters = handlers.proxy.route_counters
+    worker.route_counters = proxy.route_counters
     return agent
 
 
@@ -158,7 +165,11 @@ def _download_backup(worker: Worker, config: DaemonConfig, wanted: BackupDownloa
 
 
 def _handlers(
-    worker: Worker, config: DaemonConfig, clock: Clock, membership: ClusterMembership
+    worker: Worker,
+    config: DaemonConfig,
+    clock: Clock,
+    membership: ClusterMembership,
+    proxy: NodeProxy,
 ) -> AgentComponents:
     @cache
     def backup_tasks() -> "BackupTaskRunner":
@@ -203,9 +214,7 @@ def _handlers(
         shortages=worker.shortages,
         holders=ImagePeerLookup(),
         spares=SpareImageKeeper(worker.images, partial(_layer_peers, membership)),
-        proxy=NodeProxy(
-            config.run_dir / "proxy", partial(worker.networks.node_id_by_address, NETWORK_ID)
-        ),
+        proxy=proxy,
         sockets=TaskApiSockets(
             config.run_dir / "api", membership.open_task_api_stream, config.api_hosts
         ),

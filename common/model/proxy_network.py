@@ -4,6 +4,7 @@ The cluster manager treats both specially: a proxy has its own MAC addresses, an
 node. What a proxy does with requests is not its concern.
 """
 
+from ipaddress import IPv4Interface
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:  # daemons outside a cluster load this module, but no model of tasks
@@ -31,3 +32,11 @@ def is_proxy_task(task: "Task") -> bool:
     return task.service_annotations.name == PROXY and any(
         attachment.target == NETWORK_ID for attachment in task.spec.networks
     )
+
+
+def task_address(task: "Task") -> IPv4Interface | None:
+    """Return the task's address on this network, or None."""
+    for attachment in task.networks_attachments:
+        if attachment.network_id == NETWORK_ID and attachment.addresses:
+            return IPv4Interface(attachment.addresses[0])
+    return None

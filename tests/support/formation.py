@@ -175,7 +175,7 @@ class Machine:
             describe=describe, task_db=task_db, boot_id="", clock=self.clock, rng=rng
         )
         handlers = handlers_of(engine, RestlessNetworks(rng), NoLocalVolumes())
-        return Agent(membership, host, engine, handlers)
+        return Agent(membership, host, engine, handlers, gate=engine)
 
     async def _forget(self) -> None:
         self.forgotten += 1

@@ -51,6 +51,7 @@ from worker.agent.log_publisher import LogSender
 from worker.agent.manager_picker import ManagerPicker
 from worker.agent.node_tasks import NodeTasks
 from worker.agent.polling import POLL_MAX_S
+from worker.agent.route_gate import RouteGate
 from worker.agent.session import IncompatibleLeader, ManagerUnresponsive, Session, SessionEnded
 from worker.agent.task_api_sockets import TaskApiSockets
 from worker.agent.task_manager import Evictions
@@ -59,7 +60,6 @@ from worker.images.spare_images import SpareImageKeeper
 from worker.network.controller.standalone_attachments import StandaloneAttachments
 from worker.pressure.resource_reporter import ResourceReporter
 from worker.pressure.shortage_log import ShortageLog
-from worker.proxy.node_proxy import NodeProxy
 from worker.prune_protection import resources_used_by_tasks
 from worker.volumes.cluster_volumes import ClusterVolumes
 from worker.volumes.request_handler import VolumeRequestHandler
@@ -106,6 +106,16 @@ class Networks(Protocol):
     def dns_listed_services(self) -> tuple[str, ...] | None: ...
 
     async def moved(self, timeout_s: float) -> None: ...
+
+
+class Proxy(Protocol):
+    """The methods of the node's proxy that the agent uses."""
+
+    lags: bool  # the value for `Applied.proxy_lags`
+
+    async def run(self) -> None: ...
+
+    async def apply_assignment(self, assign: Assign) -> None: ...
 
 
 class NodeAndManagerAddresses(Protocol):
@@ -157,7 +167,7 @@ class AgentComponents(msgspec.Struct, frozen=True, kw_only=True):
     local_volumes: VolumeRequestHandler
     holders: ImagePeerLookup  # finds nodes from which this one can get image layers
     spares: SpareImageKeeper
-    proxy: NodeProxy
+    proxy: Proxy
     sockets: TaskApiSockets
     resources: ResourceReporter | None = None
     shortages: ShortageLog | None = None
@@ -179,6 +189,8 @@ class Agent:
         host: AgentEnvironment,
         executor: Executor,
         handlers: AgentComponents,
+        *,
+        gate: RouteGate,
     ) -> None:
         self._membership = membership
         self._host = host
@@ -201,6 +213,7 @@ class Agent:
             host.clock,
             host.boot_id,
             starts=0,
+            gate=gate,
             has_leader=lambda: self._has_session,
             evictions=host.evictions,
         )
@@ -429,8 +442,7 @@ class Agent:
         self._networks.attachments.on_table_change()
         self._tasks.apply_assignment(assign)
         self._files.apply_assignment(assign, self._tasks.all())
-        if assign.routes:
-            await self._proxy.apply_change(assign.routes)
+        await self._proxy.apply_assignment(assign)
         self._backoff.reset()
 
     async def watch_for_reconnect(

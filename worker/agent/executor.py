@@ -11,19 +11,18 @@ import contextlib
 import functools
 import logging
 import os
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
-from pathlib import Path
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
-from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
+from common.asyncio_tasks import read_in_thread
 from common.config import GenericResourceConfig
 from common.cpu_offload import run_cpu_bound
 from common.errors import Conflict, NotFound, ShoalError
 from common.health.boot_watch import CpuSample
 from common.health.listening_ports import Listeners
-from common.model import project_mounts, proxy_network, route_label
+from common.model import proxy_network
 from common.model.node import NodeDescription
 from common.model.task import PortConfig, PortStatus, Task
 from common.model.task_template import estimate_render_cost
@@ -34,15 +33,15 @@ from common.protocol.port_checks import PortCheck, PortReport
 from common.protocol.task_usage import TaskUsage
 from common.volumes.image_settings import telling_variables
 from common.waiting import at_most
-from worker.agent import container_config, inherited_files, routed_port_check
+from worker.agent import container_config, inherited_files
 from worker.agent.connection_draining import drain_connections
 from worker.agent.copy_and_port_forward import start_copy_or_forward
 from worker.agent.exec_runner import ExecStartFailed, Process
 from worker.agent.one_off_attach import OneOffRunClients
 from worker.agent.port_checker import PortChecker, RunningContainer, read_listeners
-from worker.agent.project_mounts import ProjectMounts
 from worker.agent.system_bind_mounts import adapt_mounts_to_node
 from worker.agent.task_api_sockets import TARGET, TaskApiSockets
+from worker.agent.task_hook import ReadLog, Start, TaskHook
 from worker.agent.task_images import TaskImages
 from worker.agent.task_secrets import TaskSecrets, secret_and_config_files
 from worker.agent.task_states import ContainerUsingVolume, ObservedContainer
@@ -55,9 +54,6 @@ from worker.engine.logs.container_logs import LogQuery
 from worker.engine.logs.task_log_archive import LogArchive
 from worker.engine.stdio import ExecStdio, NullStdio
 from worker.failure_warnings import PersistentFailures
-from worker.proxy import haproxy_container, log_filter
-from worker.proxy.http_status_check import BadResponse
-from worker.proxy.node_proxy import NodeProxy
 from worker.volumes.cluster_volumes import ClusterVolumes
 
 if TYPE_CHECKING:
@@ -130,14 +126,6 @@ class Executor(Protocol):
         """
         ...
 
-    async def open_routed_ports(self, task: Task) -> str:
-        """Let proxies reach the routed ports of the running task. Return why they cannot, or ""."""
-        ...
-
-    async def check_http_status(self, task: Task, *, has_failed: bool) -> BadResponse | None:
-        """Try the task's routes (`worker/proxy/http_status_check.py`). Raises Unavailable."""
-        ...
-
     async def listeners(self, task_id: str) -> Listeners | None:
         """Return the ports at which the task listens, or None if the node cannot see them.
 
@@ -168,11 +156,8 @@ class Executor(Protocol):
         """
         ...
 
-    async def release_project_files(self, task_id: str) -> None:
-        """After a task's end, give the other users of its volumes their project files back.
-
-        Failures are only logged.
-        """
+    async def after_end(self, task_id: str) -> None:
+        """Tell the hooks that the task has ended (`task_hook.py`). Failures are only logged."""
         ...
 
     async def remove(self, task_id: str) -> None:
@@ -224,9 +209,8 @@ class EngineExecutor:
         stop_grace_s: float = 10.0,
         access: Mapping[str, GenericResourceConfig] | None = None,
         peers: "Callable[[Task], Awaitable[LayerPeers | None]]",
-        proxy: NodeProxy,
         sockets: TaskApiSockets,
-        project_directory: Path,
+        hooks: Sequence[TaskHook] = (),
         is_backend: Callable[[str], bool] = lambda task_id: False,
         download: Callable[[BackupDownload], Process] | None = None,
         archive: LogArchive | None = None,
@@ -236,6 +220,7 @@ class EngineExecutor:
         If a task has reserved generic resources of the node, such as GPUs, `access` says which
         devices and settings its container gets. `peers` returns the nodes from which the layers of
         a task's image can be copied. `is_backend`: whether published ports lead to a task.
+        `hooks` are called in their order, so the start of the last one encloses all others.
         """
         self._engine = engine
         self._images = TaskImages(images)
@@ -246,9 +231,8 @@ class EngineExecutor:
         self._stop_grace_s = stop_grace_s
         self._access = access or {}
         self._peers = peers
-        self._proxy = proxy
         self._sockets = sockets
-        self._projects = ProjectMounts(project_directory, engine, images)
+        self._hooks = hooks
         self._is_backend = is_backend
         self._download = download
         self._archive = archive
@@ -311,8 +295,8 @@ class EngineExecutor:
         peers = functools.partial(self._peers, task)
         await self._images.ensure_for_task(task, self._files.registry_auth(task), peers)
         await self._check_image(task)
-        if project_mounts.from_spec(task.spec.container_spec):
-            await self._files.wait_ready(task, archives=True)
+        for hook in self._hooks:
+            await hook.wait_creatable(task)
         await self._volumes.wait_until_mounted(task)
         await self._runs.wait_for_client(task)
 
@@ -326,8 +310,8 @@ class EngineExecutor:
     async def wait_dependencies(self, task: Task) -> None:
         await self._files.wait_ready(task)
         await self._volumes.wait_until_remounted(task)
-        if proxy_network.is_proxy_task(task):
-            await self._proxy.wait_ready()
+        for hook in self._hooks:
+            await hook.wait_startable(task)
 
     async def create(self, task: Task) -> None:
         image = container_config.container_spec(task).image
@@ -340,15 +324,12 @@ class EngineExecutor:
             lambda: container_config.container_create_args(*given, exposes_ports=exposes_ports),
         )
         body = self._runs.with_client_stdio(task, adapt_mounts_to_node(plan.body, self._sockets))
-        if proxy_network.is_proxy_task(task):
-            await run_in_thread_shielded(self._proxy.control.prepare_directory)
-            body = haproxy_container.haproxy_container_config(body, self._proxy.control.directory)
         if container_config.container_spec(task).api_socket:
             self._sockets.open(task.id)
             body = self._sockets.with_socket_mount(task.id, body)
         await self._check_image(task)  # again, because its tag may have moved since the pull
-        if project_mounts.from_spec(task.spec.container_spec):
-            body = await self._projects.stage_files(task, body, self._files.project_archives(task))
+        for hook in self._hooks:
+            body = await hook.configure(task, body)
         try:
             created = await self._engine.create(
                 add_generic_resources(body, task.assigned_generic_resources, self._access),
@@ -377,10 +358,7 @@ class EngineExecutor:
     async def check_startable(self, task: Task) -> None:
         # A trial costs a process. Once is enough for all replicas, and restarts need none.
         if self._proven.get(task.service_id) != _what_starts(task):
-            mounts = project_mounts.from_spec(task.spec.container_spec)
-            unfilled = [
-                project_mounts.normalize_target(m.target) for m in mounts if m.kind == "volume"
-            ]
+            unfilled = [target for hook in self._hooks for target in hook.unfilled_mounts(task)]
             await self._engine.dry_run_start(await self._filled(task), unfilled)
             self._prove(task)
 
@@ -389,19 +367,22 @@ class EngineExecutor:
         await task_journals.keep_from_predecessors(self._engine, task, created)
         await inherited_files.take_over(self._engine, task, created)
         await self.keep_volumes(task)
-        start = functools.partial(self._runs.start_container, task, await self._filled(task))
-        async with (
-            self._projects.populate_volumes(created) as kept,
-            task_journals.hand_over(self._engine, task, created),
-        ):
-            if proxy_network.is_proxy_task(task):
-                await self._proxy.start(
-                    start, lambda: bool((c := self._find(task.id)) and c.has_process)
-                )
-            else:
-                await start()
+        container_id = await self._filled(task)
+        kept_files: list[str] = []
+
+        async def start_container() -> None:
+            async with task_journals.hand_over(self._engine, task, created):
+                await self._runs.start_container(task, container_id)
+
+        async def start_through(hook: TaskHook, inner: Start) -> None:
+            kept_files.extend(await hook.start(task, created, inner))
+
+        start: Start = start_container
+        for hook in self._hooks:
+            start = functools.partial(start_through, hook, start)
+        await start()
         self._prove(task)
-        return kept
+        return tuple(kept_files)
 
     def _prove(self, task: Task) -> None:
         self._proven.pop(task.service_id, None)
@@ -427,22 +408,10 @@ class EngineExecutor:
             await self._engine.files.create_symlink(container, SOCKET, TARGET)
         return container
 
-    async def open_routed_ports(self, task: Task) -> str:
-        container, own = self._find(task.id), routed_port_check.proxy_network_address(task)
-        ports = route_label.target_ports(task.service_annotations.labels)
-        if not (ports and own and container and container.sandbox):
-            return ""
-        if not self._has_kernel_sockets(container):
-            return ""
-        netns = container.sandbox.netns
-        return await read_in_thread(
-            routed_port_check.make_ports_reachable, container.pid, netns, own.ip, ports
-        )
-
-    async def check_http_status(self, task: Task, *, has_failed: bool) -> BadResponse | None:
-        if (own := routed_port_check.proxy_network_address(task)) is None:
-            return None
-        return await self._proxy.check_http_status(task, str(own.ip), has_failed=has_failed)
+    def container_with_visible_sockets(self, task_id: str) -> "Container | None":
+        """Return the task's container, unless its runtime hides its sockets from the node."""
+        container = self._find(task_id)
+        return container if container and self._has_kernel_sockets(container) else None
 
     async def check_ports(self, check: PortCheck) -> PortReport:
         return await self._ports.check(check)
@@ -483,9 +452,7 @@ class EngineExecutor:
         grace_s = container_config.stop_grace_s(task, self._stop_grace_s)
         is_balanced = task.networks_attachments or self._is_backend(task.id)
         if is_balanced and not task.desired_state.to_run and container and container.pid:
-            await drain_connections(
-                container.pid, routed_port_check.proxy_network_address(task), grace_s
-            )
+            await drain_connections(container.pid, proxy_network.task_address(task), grace_s)
         try:
             await self._engine.stop(self._must_find(task.id), timeout_s=grace_s)
         except Exception as error:
@@ -504,12 +471,13 @@ class EngineExecutor:
             except ShoalError as error:
                 log.warning("task %s: %s", task.name, error)
 
-    async def release_project_files(self, task_id: str) -> None:
+    async def after_end(self, task_id: str) -> None:
         if (container := self._find(task_id)) is not None:
-            await self._projects.on_task_ended(container)
+            for hook in self._hooks:
+                await hook.after_end(container)
 
     async def remove(self, task_id: str) -> None:
-        await self.release_project_files(task_id)
+        await self.after_end(task_id)
         container = self._find(task_id)
         if container is not None:
             await self._archive_log(container)
@@ -517,7 +485,8 @@ class EngineExecutor:
                 await self._engine.remove(container.id, force=True, volumes=True)
         self._known.pop(task_id, None)
         await self._sockets.remove(task_id)
-        await self._projects.remove(task_id)
+        for hook in self._hooks:
+            await hook.after_removal(task_id)
 
     async def _archive_log(self, container: "Container") -> None:
         # Only a task of `stack run` has `stdin_once`. Its output, such as a dump, is its client's.
@@ -542,12 +511,8 @@ class EngineExecutor:
             if task_id in request.task_ids and self._find(task_id):
                 continue  # its removal is not finished
             read = functools.partial(self._archive.read, request.archive_of, name)
-            query, is_proxy = (
-                _log_query(task_id, request),
-                name.startswith(f"{proxy_network.PROXY}."),
-            )
-            lines = log_filter.drop_reload_messages(read, query) if is_proxy else read(query)
-            async with contextlib.aclosing(lines):
+            lines = self._filtered(name.partition(".")[0], read)(_log_query(task_id, request))
+            async with contextlib.aclosing(lines):  # type: ignore[type-var]
                 async for line in lines:
                     yield LogLine(task_id=task_id, task_name=name, **msgspec.structs.asdict(line))
 
@@ -558,10 +523,8 @@ class EngineExecutor:
             driver_options.format_log_details(record),
             functools.partial(self._engine.streams.logs, id),
         )
-        is_proxy = (record.config.labels or {}).get(
-            "com.docker.swarm.service.name"
-        ) == proxy_network.PROXY
-        lines = log_filter.drop_reload_messages(read, query) if is_proxy else read(query)
+        service_name = (record.config.labels or {}).get("com.docker.swarm.service.name", "")
+        lines = self._filtered(service_name, read)(query)
         async with contextlib.aclosing(lines) as open_lines:  # type: ignore[type-var]
             async for line in open_lines:
                 yield LogLine(
@@ -572,6 +535,11 @@ class EngineExecutor:
                     details=details,
                     mark=line.mark,
                 )
+
+    def _filtered(self, service_name: str, read: ReadLog) -> ReadLog:
+        for hook in self._hooks:
+            read = hook.filter_log(service_name, read)
+        return read
 
     async def usage(self, task_id: str) -> TaskUsage | None:
         container = self._find(task_id)

@@ -22,6 +22,7 @@ from common.protocol.task_usage import TaskUsage
 from common.protocol.timeouts import WORK_S
 from worker.agent.executor import Executor
 from worker.agent.polling import poll_until
+from worker.agent.route_gate import RouteGate
 from worker.agent.status_reporter import StatusReporter, can_batch_status, is_starting_or_stopping
 from worker.agent.task_db import TaskDatabase
 from worker.agent.task_manager import Evictions, TaskManager, remove_orphaned_container
@@ -49,6 +50,7 @@ class NodeTasks:
         boot_id: str,
         starts: int,
         *,
+        gate: RouteGate,
         has_leader: Callable[[], bool] = lambda: True,
         evictions: Evictions | None = None,
     ) -> None:
@@ -65,6 +67,7 @@ class NodeTasks:
         self.reporter = StatusReporter()
         self._evictions = evictions
         self._executor = executor
+        self._gate = gate
         self._database = TaskDatabase(task_db)
         self._clock = clock
         self._has_leader = has_leader
@@ -229,6 +232,7 @@ class NodeTasks:
             self._report,
             may_start=self._may_start,
             fence=self._fence,
+            gate=self._gate,
             boot_id=self._boot_id,
             revive=revive,
             has_leader=self._has_leader,

@@ -28,7 +28,7 @@ from common.protocol.timeouts import retry_backoff
 from common.reason_codes import NO_CAUSE, NODE_MEMORY, Cause, Reason
 from common.volumes import anonymous_volumes
 from common.waiting import at_most, wait_for_event
-from worker.agent import http_error_grace
+from worker.agent import not_listening_status, route_gate
 from worker.agent.executor import Executor
 from worker.agent.offline_task_restart import (
     READ_ONLY_DELAY_S,
@@ -36,6 +36,7 @@ from worker.agent.offline_task_restart import (
     restarts_after_eviction,
 )
 from worker.agent.polling import HANGS_S, poll_interval_s, poll_until
+from worker.agent.route_gate import RouteGate
 from worker.agent.task_states import (
     ObservedContainer,
     TaskStep,
@@ -51,7 +52,6 @@ from worker.agent.task_states import (
 from worker.agent.volume_fence import VolumeFence
 from worker.engine.concurrency_limit import ConcurrencyLimit
 from worker.engine.filesystem.write_bans import ROOT
-from worker.proxy import not_listening_status
 
 log = logging.getLogger(__name__)
 
@@ -89,6 +89,7 @@ class TaskManager:
         *,
         may_start: asyncio.Event,
         fence: VolumeFence,
+        gate: RouteGate,
         boot_id: str = "",
         revive: bool = False,
         has_leader: Callable[[], bool] = lambda: True,
@@ -98,7 +99,8 @@ class TaskManager:
 
         `starts` limits how many containers are created and started at the same time. Before
         `may_start` is set, nothing is created or started, because the desired state on disk may be
-        outdated. `fence` says whether the task's volumes are free.
+        outdated. `fence` says whether the task's volumes are free, and `gate` whether it may get
+        the requests of its routes.
 
         `boot_id` is the machine's current boot id. With `revive`, the machine has rebooted since
         `status` was reported. A different boot id in `status` means the same.
@@ -114,6 +116,7 @@ class TaskManager:
         self._report = report
         self._may_start = may_start
         self._fence = fence
+        self._gate = gate
         self._boot_id = boot_id
         # Whether the machine has rebooted since the container ran, or the task restarts without a
         # leader. The container is then started again.
@@ -190,7 +193,7 @@ class TaskManager:
                 self._started.set()
             if step is TaskStep.WAIT and self.status.state.has_ended and not self._is_released:
                 self._is_released = True
-                await self._executor.release_project_files(self.task.id)
+                await self._executor.after_end(self.task.id)
             if step in _STEPS_TO_START and not self._may_start.is_set():
                 await self._unless(self._news, self._may_start.wait())
                 continue
@@ -395,7 +398,7 @@ class TaskManager:
         at most `not_listening_status.LIMIT_S`. It reports nothing meanwhile, as that would bring it
         requests.
         """
-        reason = await self._executor.open_routed_ports(self.task)
+        reason = await self._gate.open_routed_ports(self.task)
         now = asyncio.get_running_loop().time()
         self._listen_since = now if self._listen_since is None else self._listen_since
         waited_s = now - self._listen_since
@@ -501,8 +504,7 @@ class TaskManager:
         since = self._check_since = now() if self._check_since is None else self._check_since
         has_failed = before is Reason.BAD_RESPONSE
         try:
-            bad = await self._executor.check_http_status(self.task, has_failed=has_failed)
-            cause = http_error_grace.not_ready_cause(bad, now() - since, has_failed=has_failed)
+            cause = await self._gate.check_responses(self.task, since, has_failed=has_failed)
         except Unavailable:  # without a proxy, nothing new is known
             is_held = has_failed or before is Reason.AWAITING_RESPONSE
             cause = Cause(before, self.status.err) if is_held else NO_CAUSE
@@ -514,9 +516,9 @@ class TaskManager:
             return
         if (cause.reason, cause.text) != (before, self.status.err):
             self._set_state(
-                TaskState.STARTING, http_error_grace.MESSAGE, seen, cause.text, cause.reason
+                TaskState.STARTING, route_gate.AWAITING_RESPONSE, seen, cause.text, cause.reason
             )
-        await wait_for_event(self._news, http_error_grace.retry_delay_s(now() - since))
+        await wait_for_event(self._news, route_gate.retry_delay_s(now() - since))
 
     def _report_wait(self, reason: str, seen: ObservedContainer | None) -> None:
         if reason and reason != self.status.err:

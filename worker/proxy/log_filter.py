@@ -7,10 +7,11 @@ each task that comes or goes, under names such as r1. It can only be silenced as
 import contextlib
 import re
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator
 
 from msgspec.structs import replace
 
+from worker.agent.task_hook import ReadLog
 from worker.engine.logs.container_logs import LogLine, LogQuery
 
 _REMARKS = (
@@ -24,10 +25,8 @@ _REMARKS = (
 )
 _ROUTINE = re.compile(rb"\[(NOTICE|WARNING|ALERT)\] +\(\d+\) : .*(%s)" % b"|".join(_REMARKS))
 
-Read = Callable[[LogQuery], AsyncIterator[LogLine]]
 
-
-async def drop_reload_messages(read: Read, query: LogQuery) -> AsyncGenerator[LogLine, None]:
+async def drop_reload_messages(read: ReadLog, query: LogQuery) -> AsyncGenerator[LogLine, None]:
     """Yield the lines of `query`. Its `tail` counts only the lines that are shown."""
     if query.tail > 0:
         query = replace(query, tail=await _real_tail(read, query))
@@ -37,7 +36,7 @@ async def drop_reload_messages(read: Read, query: LogQuery) -> AsyncGenerator[Lo
                 yield line
 
 
-async def _real_tail(read: Read, query: LogQuery) -> int:
+async def _real_tail(read: ReadLog, query: LogQuery) -> int:
     """Return how many lines from the log's end have the last `query.tail` that are shown."""
     shown, count = deque[int](maxlen=min(query.tail, 1 << 30)), 0
     whole = read(replace(query, tail=-1, follow=False))

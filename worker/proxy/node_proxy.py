@@ -24,6 +24,7 @@ from common.errors import Unavailable
 from common.model.proxy_network import PROXY
 from common.model.task import Task
 from common.probes.http_probe import ProbeResponse
+from common.protocol.dispatcher import Assign
 from common.protocol.route_table import RouteChange, RouteEntry
 from common.waiting import wait_for_event
 from worker.failure_warnings import PersistentFailures
@@ -79,6 +80,10 @@ class NodeProxy:
     @property
     def warnings(self) -> tuple[str, ...]:
         return self._failures.warnings
+
+    async def apply_assignment(self, assign: Assign) -> None:
+        if assign.routes:
+            await self.apply_change(assign.routes)
 
     async def apply_change(self, change: RouteChange) -> None:
         """Apply `change`, and wait until HAProxy has it, but at most `SETTLE_S` seconds."""

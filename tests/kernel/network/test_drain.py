@@ -119,8 +119,8 @@ async def test_a_balanced_task_gets_its_stop_signal_after_its_last_request(
         stopped.set()
 
     engine = SimpleNamespace(list=lambda all: [found], find=lambda _: found, stop=stop)
-    unused = dict.fromkeys(("images", "describe", "files", "volumes", "peers", "proxy", "sockets"))
-    executor = EngineExecutor(engine, **unused, project_directory=None, is_backend=table.is_backend)
+    unused = dict.fromkeys(("images", "describe", "files", "volumes", "peers", "sockets"))
+    executor = EngineExecutor(engine, **unused, is_backend=table.is_backend)
     container.run(SERVER, CLIENT)
     async with asyncio.TaskGroup() as group:
         await asyncio.wait([group.create_task(executor.stop(task))], timeout=0.1)

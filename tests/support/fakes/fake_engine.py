@@ -24,6 +24,7 @@ from common.protocol.exec import ExecRequest
 from common.protocol.local_volumes import VolumeReply, VolumeRequest
 from common.protocol.port_checks import PortCheck, PortReport
 from common.protocol.task_usage import TaskUsage
+from common.reason_codes import Cause
 from worker.agent.agent import AgentComponents
 from worker.agent.exec_runner import ExecStartFailed, Process
 from worker.agent.image_peers import ImagePeerLookup
@@ -31,13 +32,14 @@ from worker.agent.task_secrets import TaskSecrets, secret_and_config_files
 from worker.agent.task_states import ContainerUsingVolume, ObservedContainer
 from worker.network.controller.standalone_attachments import StandaloneAttachments
 from worker.network.endpoint_table import EndpointTable
+from worker.proxy import http_error_grace
 from worker.proxy.http_status_check import BadResponse
 from worker.volumes.cluster_volumes import ClusterVolumes
 from worker.volumes.request_handler import Send
 
 
 class FakeEngine:
-    """A fake engine with the methods of `worker.agent.executor.Executor`."""
+    """A fake engine with the methods of the agent's `Executor` and `RouteGate`."""
 
     def __init__(self, rng: random.Random, subnet: str = "10.192.4") -> None:
         self._rng = rng
@@ -157,8 +159,8 @@ class FakeEngine:
     async def keep_journals(self, task: Task) -> None:
         """Do nothing: these containers have no files of their own."""
 
-    async def release_project_files(self, task_id: str) -> None:
-        """Do nothing: these containers have no project files."""
+    async def after_end(self, task_id: str) -> None:
+        """Do nothing: this engine has no hooks."""
 
     async def cpu_sample(self, task: Task) -> CpuSample | None:
         return self.cpu_use()
@@ -172,10 +174,11 @@ class FakeEngine:
     async def check_ports(self, check: PortCheck) -> PortReport:
         return PortReport(faults=())
 
-    async def check_http_status(self, task: Task, *, has_failed: bool) -> BadResponse | None:
+    async def check_responses(self, task: Task, since_s: float, *, has_failed: bool) -> Cause:
         if isinstance(self.bad_response, Unavailable):
             raise self.bad_response
-        return self.bad_response
+        waited_s = asyncio.get_running_loop().time() - since_s
+        return http_error_grace.not_ready_cause(self.bad_response, waited_s, has_failed=has_failed)
 
     async def stop(self, task: Task) -> None:
         seen = self._containers.get(task.id)
@@ -379,7 +382,7 @@ class _Unused:
 
     async def run(self, *_: object) -> None: ...
 
-    async def apply_change(self, change: object) -> None: ...
+    async def apply_assignment(self, assign: object) -> None: ...
 
     async def report(self, send: object) -> None: ...
 

@@ -72,7 +72,7 @@ class Machine:
         handlers = replace(
             handlers, paths=self.paths, resources=self.resources, shortages=self.shortages
         )
-        self.agent = Agent(self, host, self.engine, handlers)
+        self.agent = Agent(self, host, self.engine, handlers, gate=self.engine)
         self._running = asyncio.get_running_loop().create_task(self._run())
 
     async def _run(self) -> None:

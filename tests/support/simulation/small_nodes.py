@@ -33,8 +33,8 @@ from tests.support import build
 from tests.support.fakes.fake_agents import image_of
 from tests.support.fakes.memory_proposer import LoopClock, memory_store
 from tests.support.simulation.loops import Loops
-from worker.agent import http_error_grace
 from worker.pressure.resource_reporter import ResourceReporter
+from worker.proxy import http_error_grace
 from worker.proxy.http_status_check import BadResponse
 
 MIB = 1 << 20

@@ -103,9 +103,7 @@ async def test_a_task_that_cannot_be_stopped_is_a_warning_while_it_runs() -> Non
     found = Mock(task_id=task.id, has_process=True, pid=0)
     stop = AsyncMock(side_effect=Unavailable("broken"))
     engine = Mock(list=lambda all: [found], find=lambda _: found, stop=stop)
-    executor = EngineExecutor(
-        engine, None, None, None, None, peers=None, proxy=None, sockets=None, project_directory=None
-    )
+    executor = EngineExecutor(engine, None, None, None, None, peers=None, sockets=None)
     for count in (0, 1):
         with pytest.raises(Unavailable):
             await executor.stop(task)

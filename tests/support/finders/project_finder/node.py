@@ -19,8 +19,8 @@ from common.protocol.local_volumes import VolumeReply, VolumeRequest
 from manager.store.view import View
 from tests.support.fakes.memory_proposer import LoopClock
 from tests.support.finders.volume_finder.machines import Copy, Machine
-from worker.agent.project_mounts import ProjectMounts
 from worker.engine.model.container import MountPoint
+from worker.projects.project_mounts import ProjectMounts
 
 BROKEN = "-broken"  # the process of an image whose tag ends so exits at once
 

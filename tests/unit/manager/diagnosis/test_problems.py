@@ -24,7 +24,7 @@ from tests.support import build
 from tests.support.fakes.idle_monitor import idle_monitor
 from tests.support.fakes.memory_proposer import START, memory_store
 from tests.unit.manager.diagnosis.stored_problems import problems
-from worker.proxy import not_listening_status
+from worker.agent import not_listening_status
 
 
 async def of_managers(managers, nodes):

@@ -36,7 +36,7 @@ from manager.store.store import View
 from tests.support import build
 from tests.support.fakes.fake_agents import image_of, running, until
 from tests.unit.manager.orchestrator.conftest import World
-from worker.proxy import not_listening_status
+from worker.agent import not_listening_status
 
 FAST = UpdateConfig(parallelism=1, monitor=SECOND // 2)
 

@@ -37,9 +37,7 @@ def container(**state):
 
 def observe_task(found):
     engine = SimpleNamespace(list=lambda all: [found], find=lambda _: found)
-    executor = EngineExecutor(
-        engine, None, None, None, None, peers=None, proxy=None, sockets=None, project_directory=None
-    )
+    executor = EngineExecutor(engine, None, None, None, None, peers=None, sockets=None)
     assert executor.task_ids() == [TASK]
     return executor.container_state(TASK)
 

@@ -107,17 +107,7 @@ class Node:
                 )
             ),
         )
-        executor = EngineExecutor(
-            engine,
-            None,
-            None,
-            None,
-            None,
-            peers=None,
-            proxy=None,
-            sockets=None,
-            project_directory=None,
-        )
+        executor = EngineExecutor(engine, None, None, None, None, peers=None, sockets=None)
         executor._must_find = str  # the containers have the ids of their tasks
         senders = {}
         async with asyncio.TaskGroup() as group:

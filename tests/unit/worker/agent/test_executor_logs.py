@@ -52,15 +52,7 @@ async def test_all_log_options_reach_the_engine() -> None:
     """If the container was deleted in the meantime, the error says so."""
     engine = Engine()
     executor = EngineExecutor(
-        engine,
-        None,
-        NodeDescription,
-        TaskSecrets(),
-        None,
-        peers=None,
-        proxy=None,
-        sockets=None,
-        project_directory=None,
+        engine, None, NodeDescription, TaskSecrets(), None, peers=None, sockets=None
     )  # type: ignore[arg-type]
     log_options: dict[str, Any] = {
         "follow": True,

@@ -22,9 +22,7 @@ async def test_an_ended_task_does_not_pass_for_one_with_hidden_ports(
             container.state = "exited"
 
     engine = SimpleNamespace(wait_for=wait_for)
-    executor = module.EngineExecutor(
-        engine, None, None, None, None, peers=None, proxy=None, sockets=None, project_directory=None
-    )
+    executor = module.EngineExecutor(engine, None, None, None, None, peers=None, sockets=None)
     monkeypatch.setattr(executor, "_find", lambda _: container)
     monkeypatch.setattr(executor, "_has_kernel_sockets", lambda _: True)
     monkeypatch.setattr(module, "_seen", lambda found: found.state)

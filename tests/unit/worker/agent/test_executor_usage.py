@@ -19,7 +19,5 @@ async def test_a_task_whose_cgroup_is_removed_has_no_usage(result):
     found = SimpleNamespace(id="c1", task_id="t1", state="running")
     statistics = SimpleNamespace(stats=AsyncMock(side_effect=[result]))
     engine = SimpleNamespace(list=lambda all: [found], find=lambda _: found, statistics=statistics)
-    executor = EngineExecutor(
-        engine, None, None, None, None, peers=None, proxy=None, sockets=None, project_directory=None
-    )
+    executor = EngineExecutor(engine, None, None, None, None, peers=None, sockets=None)
     assert await executor.usage("t1") is None

@@ -56,6 +56,7 @@ class Node:
             lambda _, status: setattr(self, "status", status),
             may_start=may_start,
             fence=VolumeFence(self.engine, lambda _: None),
+            gate=self.engine,
             boot_id=boot_id,
         )
         self.daemon = self.group.create_task(manager.run())

@@ -34,7 +34,14 @@ def task_with(**policy):
 async def node(directory, task, has_leader=lambda: False, evictions=None):
     engine = FakeEngine(random.Random(1))
     tasks = NodeTasks(
-        engine, directory / "db", LoopClock(), "boot", 4, has_leader=has_leader, evictions=evictions
+        engine,
+        directory / "db",
+        LoopClock(),
+        "boot",
+        4,
+        gate=engine,
+        has_leader=has_leader,
+        evictions=evictions,
     )
     async with asyncio.TaskGroup() as group:
         await tasks.resume_stored_tasks(group)

@@ -65,7 +65,7 @@ class SlowEngine(FakeEngine):
 async def test_tasks_that_start_together_share_a_report(tmp_path, ids, reports) -> None:
     engine, loop, found = SlowEngine(random.Random(1)), asyncio.get_running_loop(), []
     engine.step_s = 0
-    tasks = NodeTasks(engine, tmp_path / "tasks.db", LoopClock(), "boot", starts=4)
+    tasks = NodeTasks(engine, tmp_path / "tasks.db", LoopClock(), "boot", starts=4, gate=engine)
     async with asyncio.TaskGroup() as group:
         await tasks.resume_stored_tasks(group)
         began = loop.time()
@@ -88,7 +88,7 @@ async def test_tasks_that_start_together_share_a_report(tmp_path, ids, reports) 
 )
 async def test_a_status_is_sent_again_if_a_restored_cluster_lacks_it(tmp_path, outdated) -> None:
     engine, task = FakeEngine(random.Random(1)), build.task(node="a", state=S.ASSIGNED)
-    tasks = NodeTasks(engine, tmp_path / "tasks.db", LoopClock(), "boot", starts=4)
+    tasks = NodeTasks(engine, tmp_path / "tasks.db", LoopClock(), "boot", starts=4, gate=engine)
     async with asyncio.TaskGroup() as group:
         await tasks.resume_stored_tasks(group)
         tasks.apply_assignment(Assign(sequence=1, tasks=(task,)))

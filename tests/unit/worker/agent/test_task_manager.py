@@ -18,10 +18,10 @@ from common.reason_codes import Reason
 from tests.support import build
 from tests.support.fakes.fake_engine import FakeEngine
 from tests.support.fakes.memory_proposer import LoopClock
+from worker.agent import not_listening_status
 from worker.agent.task_manager import TaskManager, remove_orphaned_container
 from worker.agent.volume_fence import VolumeFence
 from worker.engine.concurrency_limit import ConcurrencyLimit
-from worker.proxy import not_listening_status
 from worker.proxy.http_status_check import BadResponse
 
 TASK = build.task(state=TaskState.ASSIGNED)
@@ -67,6 +67,7 @@ async def run_task(
         lambda _, status: statuses.append(status),
         may_start=may_start,
         fence=VolumeFence(engine, lambda _: None),
+        gate=engine,
     )
     async with asyncio.TaskGroup() as group:
         group.create_task(task_manager.run())
@@ -117,6 +118,7 @@ async def test_the_timeout_of_a_file_server_is_not_reported_as_a_container_that_
         lambda _, status: statuses.append(status),
         may_start=may_start,
         fence=VolumeFence(engine, lambda _: None),
+        gate=engine,
     )
     async with asyncio.TaskGroup() as group:
         group.create_task(manager.run())
@@ -216,6 +218,7 @@ async def test_a_completed_job_is_not_repeated_if_a_power_cut_took_its_last_stat
         lambda *_: None,
         may_start=may_start,
         fence=VolumeFence(engine, lambda _: None),
+        gate=engine,
         boot_id="new",
     )
     async with asyncio.TaskGroup() as group:
@@ -258,6 +261,7 @@ async def test_after_a_reboot_a_log_is_followed_once_the_container_runs_again(de
         lambda *_: None,
         may_start=may_start,
         fence=VolumeFence(engine, lambda _: None),
+        gate=engine,
         boot_id="new",
     )
     async with asyncio.TaskGroup() as group:

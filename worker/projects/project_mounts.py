@@ -29,8 +29,8 @@ from common.model.container import ContainerCreate
 from common.model.mounts import Mount
 from common.model.project_mounts import ProjectFile, ProjectMount, normalize_target
 from common.model.task import Task
-from worker.agent import project_file_copies
 from worker.engine.model.container import Container, MountPoint
+from worker.projects import project_file_copies
 from worker.volumes.project_files import project_file_record, project_file_sync
 
 if TYPE_CHECKING:

@@ -4,22 +4,14 @@ The kernel's list of sockets tells that, so the program sees no connection witho
 """
 
 from collections.abc import Collection, Iterable
-from ipaddress import IPv4Address, IPv4Interface
+from ipaddress import IPv4Address
 from pathlib import Path
 
-from common.model import proxy_network
-from common.model.task import Task
+from worker.agent import not_listening_status
 from worker.network import proc_net_sockets
 from worker.network.proc_net_sockets import SocketEntry
 from worker.network.sandbox.nft_rules import RESOLVER
 from worker.network.sandbox.proxy_dnat import redirect_proxy_traffic
-from worker.proxy import not_listening_status
-
-
-def proxy_network_address(task: Task) -> IPv4Interface | None:
-    """Return the task's address on the network of the proxies, or None."""
-    found = (one for one in task.networks_attachments if one.network_id == proxy_network.NETWORK_ID)
-    return next((IPv4Interface(one.addresses[0]) for one in found if one.addresses), None)
 
 
 def listen_addresses(servers: Iterable[SocketEntry], own: IPv4Address) -> dict[int, IPv4Address]:

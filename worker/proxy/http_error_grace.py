@@ -8,7 +8,6 @@ from common.probes import http_probe
 from common.reason_codes import NO_CAUSE, Cause, Reason
 from worker.proxy.http_status_check import BadResponse
 
-MESSAGE = "waiting until its program answers without an error"
 MAINTENANCE_S = 15.0  # a warm-up can look like maintenance
 
 
@@ -21,8 +20,3 @@ def not_ready_cause(bad: BadResponse | None, waited_s: float, *, has_failed: boo
         return Cause(Reason.AWAITING_RESPONSE, text)
     hint = http_probe.if_intended(bad.status, has_stack=bad.has_stack, group=bad.group)
     return Cause(Reason.BAD_RESPONSE, f"{text}; {hint}")
-
-
-def retry_delay_s(waited_s: float) -> float:
-    """Return the time until the next request. Each one may add a stack trace to the task's log."""
-    return min(max(waited_s / 10, 0.2), 10.0)
