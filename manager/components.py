@@ -47,6 +47,7 @@ from manager.orchestrator.volume_home_reconciler import VolumeHomeReconciler
 from manager.raft.keyring import new_unlock_key
 from manager.raft.node import RaftNode
 from manager.routes.monitor import RouteMonitor
+from manager.routes.route_table import RouteTable
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store
 from manager.verdicts.route_checks import RouteChecks
@@ -163,6 +164,7 @@ class ManagerComponents:
             self._store,
             self._clock,
             self._rng,
+            make_routes=RouteTable,
             silent_elsewhere=lambda node_id: self._raft.status.is_peer_unreachable(node_id),
             ask_driver=plugin_secret_fetcher(self._plugins, self._store),
             takes_connections=accepts_connections,

@@ -42,6 +42,7 @@ from common.wire.message_stream import StreamClosed
 from manager import leader_loops
 from manager.api.tasks import Tasks
 from manager.dispatcher.dispatcher import Dispatcher
+from manager.routes.route_table import RouteTable
 from manager.store.store import Tx
 
 REPORTS = 500  # maximum number of task states in one transaction
@@ -395,7 +396,7 @@ async def _term(
     async with asyncio.TaskGroup() as group:
         sim.lags.clear()
         meter = agents.begin()
-        dispatcher = Dispatcher(sim.store, sim.clock, sim.rng)
+        dispatcher = Dispatcher(sim.store, sim.clock, sim.rng, make_routes=RouteTable)
         tasks = [
             group.create_task(dispatcher.run()),
             group.create_task(leader_loops.run_leader_loops(sim.store, sim.loops(), sim.clock)),

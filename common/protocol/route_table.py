@@ -29,9 +29,9 @@ class RouteOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     strips: bool = False  # whether it removes the route's path
     timeout_s: int = 0  # how long a task may be silent; 0: the default
     secret_id: str = ""  # of the secret with the password
-    digest: str = ""  # see `manager.queries.route_password.salted_hash`
+    digest: str = ""  # see `manager.routes.route_password.salted_hash`
     settings: RouteSettings = RouteSettings()
-    check_digest: str = ""  # see `manager.queries.route_password.check_token`
+    check_digest: str = ""  # see `manager.routes.route_password.check_token`
     cookie_domain: str = ""  # by which a sticky route shares its cookie with other hosts
     lacks_password: bool = False  # whether its secret is missing or unusable, so nobody gets in
 

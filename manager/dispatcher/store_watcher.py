@@ -2,16 +2,15 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 from common.model.base import Object
-from common.model.certificates import AcmeAccount, Certificate
 from common.model.cluster import Cluster, DispatcherConfig
 from common.model.network import Network
 from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node, NodeState
 from common.model.secret import Config, Secret
-from common.model.service import RouteMaintenance, Service, ServiceBaseline
+from common.model.service import Service
 from common.model.stack import Stack
 from common.model.task import SECOND, Task
 from common.model.volume import ClusterVolume
@@ -30,14 +29,15 @@ BEATS_PER_S = 2000
 # What assignments depend on. Each kind comes after those to which it refers.
 _KINDS: tuple[type[Object], ...] = (
     Cluster,
-    *(Node, Network, Secret, Config, Certificate, AcmeAccount, Service, ServiceBaseline),
-    *(RouteMaintenance, Stack, Task, ContainerAttachment, ClusterVolume),
+    *(Node, Network, Secret, Config, Service, Stack, Task, ContainerAttachment, ClusterVolume),
 )
 
 
-def replay_stored_objects(view: View, observe: Callable[[Object], None]) -> Iterator[None]:
+def replay_stored_objects(
+    view: View, observe: Callable[[Object], None], route_kinds: Sequence[type[Object]]
+) -> Iterator[None]:
     """Call `observe` for each object that assignments depend on, in small steps."""
-    for kind in _KINDS:
+    for kind in (*route_kinds, *_KINDS):
         objects = yield from sorted_by_age(view.all(kind))
         yield from for_each_in_chunks(objects, observe)
 
@@ -52,12 +52,14 @@ class StoreWatcher:
         monitor: HeartbeatMonitor,
         sender: AssignmentSender,
         attaching: AttachmentQueue,
+        route_kinds: Sequence[type[Object]],
     ) -> None:
         self._store = store
         self._nodes = nodes
         self._monitor = monitor
         self._sender = sender
         self._attaching = attaching
+        self._route_kinds = route_kinds
         self._node_count = 0
 
     async def load_state(self, watcher: Watcher, *, first_leader: bool) -> None:
@@ -98,7 +100,7 @@ class StoreWatcher:
             if view.get(Node, node_id) is None:
                 self._forget(node_id)
         self._sender.forget_removed(view)
-        yield from replay_stored_objects(view, self._observe)
+        yield from replay_stored_objects(view, self._observe, self._route_kinds)
         self._node_count = len(view.find(Node))
         self._update_sessions(has_news=True)
 

@@ -23,8 +23,7 @@ from common.model.task import Task, TaskState
 from common.probes import http_probe
 from common.protocol import route_options, route_settings
 from common.wire import transport_compat
-from manager.queries import route_password
-from manager.routes import baselines, maintenance, proxy_service
+from manager.routes import baselines, maintenance, proxy_service, route_password
 from manager.routes.listing import ServiceRoute, resolve_secret, service_routes
 from manager.routes.traffic_history import SHOWN, TrafficHistory
 from manager.store.view import View

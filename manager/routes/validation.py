@@ -12,8 +12,8 @@ from common.model.caller_context import non_admin_caller
 from common.model.secret import Secret
 from common.model.service import Service, ServiceSpec
 from common.protocol import route_options
-from manager.queries import route_password, visibility
-from manager.routes import error_page, maintenance, proxy_service
+from manager.queries import visibility
+from manager.routes import error_page, maintenance, proxy_service, route_password
 from manager.routes.listing import ServiceRoute, certificate_secret, resolve_secret, service_routes
 from manager.specs import defaults
 from manager.store.node_version_checks import (

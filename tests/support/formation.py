@@ -31,6 +31,7 @@ from manager.component_types import LeaderComponents
 from manager.dispatcher.dispatcher import Dispatcher
 from manager.leader_loops import service_loops
 from manager.raft.node import RaftNode
+from manager.routes.route_table import RouteTable
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store
 from node.api.cluster.events import relay_cluster_events
@@ -86,6 +87,7 @@ class Parts:
             self._store,
             self._clock,
             self._rng,
+            make_routes=RouteTable,
             silent_elsewhere=lambda node_id: self._raft.status.is_peer_unreachable(node_id),
             first_leader=self._raft.is_first_leader,
         )

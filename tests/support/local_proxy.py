@@ -26,7 +26,7 @@ from common.model.service import Service
 from common.model.task import NetworkAttachment, Task
 from common.protocol.route_table import RouteChange, RouteEntry
 from lab.api import wait_until
-from manager.dispatcher.assignments import route_table as leader
+from manager.routes import route_table as leader
 from tests.support import build
 from tests.support.paths import ROOT
 from tests.support.ports import free_port

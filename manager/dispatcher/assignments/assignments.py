@@ -8,7 +8,7 @@ returns the changes for each connected node, and the tasks whose stop has to wai
 of it.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import cache
 
 import msgspec
@@ -36,6 +36,7 @@ from manager.dispatcher.assignments.endpoint_entries import NO_TOPICS, Topics
 from manager.dispatcher.assignments.endpoint_tracker import EndpointTracker
 from manager.dispatcher.assignments.previews import Previews
 from manager.dispatcher.assignments.proxy_detection import PossibleProxies
+from manager.dispatcher.assignments.route_source import RouteSource, TasksOfService
 from manager.dispatcher.assignments.task_index import TaskIndex, discard_from_index
 from manager.dispatcher.assignments.volume_fence import VolumeFence
 from manager.queries import pull_credentials
@@ -43,6 +44,9 @@ from manager.store.store import View
 
 _NO_STATUS = TaskStatus(state=TaskState.NEW)
 _PROXY_NODES: Topics = frozenset((NETWORK_ID,))
+
+# Its arguments return the tasks of a service that can take requests, and those that will.
+MakeRouteSource = Callable[[TasksOfService, TasksOfService], RouteSource[RouteChange]]
 
 
 class DelayedStop(msgspec.Struct, frozen=True):
@@ -55,7 +59,7 @@ class DelayedStop(msgspec.Struct, frozen=True):
     task_id: str
     topics: Topics
     proxies: PossibleProxies
-    linger_s: float = 0  # see `route_table.py`
+    linger_s: float = 0  # see `RouteSource.start_lingering`
 
 
 class FlushResult(msgspec.Struct, frozen=True):
@@ -85,10 +89,12 @@ class _SentAssignments:
 class Assignments:
     """The tasks, secrets and endpoints that each node should have."""
 
-    def __init__(self) -> None:
+    def __init__(self, make_routes: MakeRouteSource) -> None:
         self.index = TaskIndex()
-        self._endpoints = EndpointTracker(self.index)
-        self.feed, self._routes = self._endpoints.feed, self._endpoints.routes
+        self._routes = make_routes(self.index.serving_tasks, self.index.starting_tasks)
+        self.route_kinds = self._routes.kinds
+        self._endpoints = EndpointTracker(self.index, self._routes)
+        self.feed = self._endpoints.feed
         self._files: dict[str, Secret | Config] = {}
         self._provisions = DriverSecretCache(self._driver_secret)
         self._fence = VolumeFence(self._is_removed)
@@ -222,7 +228,7 @@ class Assignments:
         increments = {}
         holds = self._take_holds()
         change = self._routes.pop_change()
-        concerned = (*dirty, *(self._routes.nodes if change else ()))
+        concerned = (*dirty, *(self._endpoints.proxy_nodes if change else ()))
         for node_id in sorted({*networks, *(id for id in concerned if id in self._sent)}):
             tasks, removed = self._task_changes(node_id, dirty.get(node_id, {}))
             network = networks.get(node_id)
@@ -254,7 +260,7 @@ class Assignments:
     def _routes_for(self, node_id: str, change: RouteChange | None) -> RouteChange | None:
         """Return what the node lacks of the route table, if it has a proxy."""
         sent = self._sent[node_id]
-        had, sent.has_routes = sent.has_routes, node_id in self._routes.nodes
+        had, sent.has_routes = sent.has_routes, node_id in self._endpoints.proxy_nodes
         if not sent.has_routes:
             return None
         return change if had else self._routes.snapshot

@@ -1,5 +1,7 @@
 """Keeps the endpoint table and the route table in step with the store. Does no I/O."""
 
+from collections import Counter
+
 from common.model import proxy_network
 from common.model.base import Object
 from common.model.network import Network
@@ -15,7 +17,7 @@ from manager.dispatcher.assignments.endpoint_table import (
     EndpointTable,
 )
 from manager.dispatcher.assignments.proxy_detection import PossibleProxies, possible_proxies
-from manager.dispatcher.assignments.route_table import RouteTable
+from manager.dispatcher.assignments.route_source import RouteSource
 from manager.dispatcher.assignments.task_index import TaskIndex, discard_from_index
 from manager.dispatcher.assignments.task_names import NO_NAMES, TaskNames, task_names
 from manager.dispatcher.assignments.unreachable_tasks import AllowedTraffic
@@ -24,11 +26,12 @@ from manager.dispatcher.assignments.unreachable_tasks import AllowedTraffic
 class EndpointTracker:
     """Knows which entries depend on which objects. Each change must already be in `index`."""
 
-    def __init__(self, index: TaskIndex) -> None:
+    def __init__(self, index: TaskIndex, routes: RouteSource[object]) -> None:
         self._index = index
         self._table = EndpointTable()
         self.feed = EndpointSubscriptions(self._table)
-        self.routes = RouteTable(index.serving_tasks, index.starting_tasks)
+        self._routes = routes
+        self.proxy_nodes: Counter[str] = Counter()  # node id -> number of its unfinished proxies
         # Attachment id -> network attachment of a container that is not a task
         self._containers: dict[str, ContainerAttachment] = {}
         self._containers_on: dict[str, dict[str, None]] = {}  # node id -> attachment ids
@@ -102,7 +105,7 @@ class EndpointTracker:
         match old:
             case Task():
                 self._count(old, -1)
-                self.routes.on_task_changed(old)
+                self._routes.on_task_changed(old)
             case Service():
                 self._note_networks(old, wanted=False)
                 self._set_ingress(old.id, False)
@@ -172,7 +175,10 @@ class EndpointTracker:
         if task is not None and task.networks_attachments and endpoint_entries.has_endpoints(task):
             networks = (attachment.network_id for attachment in task.networks_attachments)
             self.feed.adjust_network_refcount(task.node_id, networks, step)
-            self.routes.adjust_proxy_count(task, step)
+            if proxy_network.is_proxy_task(task):
+                self.proxy_nodes[task.node_id] += step
+                if not self.proxy_nodes[task.node_id]:
+                    del self.proxy_nodes[task.node_id]
 
     def _set_ingress(self, service_id: str, wanted: bool) -> None:
         if wanted != (service_id in self._ingress):
@@ -210,7 +216,7 @@ class EndpointTracker:
             is_kept = proxy_network.is_proxy_task(task)
             entries = [e for e in entries if is_kept and e.topics == {proxy_network.NETWORK_ID}]
         self._table.replace_entries(_owner(task), entries)
-        self.routes.on_task_changed(task)
+        self._routes.on_task_changed(task)
 
 
 def _owner(object: Object) -> str:

@@ -79,8 +79,8 @@ class ReverseProxyRoutes:
 
     async def begin_maintenance(self, request: web.Request) -> web.StreamResponse:
         """Serve the maintenance page to all but the ranges in `allow`, and wait for the proxies."""
-        from manager.queries.route_password import token_digest
         from manager.routes import maintenance
+        from manager.routes.route_password import token_digest
 
         host = normalize_host(request.match_info["host"])
         allow = maintenance.parse_allow(",".join(request.query.getall("allow", ())))

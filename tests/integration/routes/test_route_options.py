@@ -25,9 +25,9 @@ from common.model.secret import Secret, SecretSpec
 from common.model.service import Service
 from common.probes import http_probe
 from lab.routes import ask, certificate
-from manager.queries.route_password import salted_hash
 from manager.routes import proxy_service, status
 from manager.routes.listing import service_routes
+from manager.routes.route_password import salted_hash
 from tests.support.local_proxy import PROGRAM, LocalProxy, echo_server, routed
 from tests.support.ports import free_port
 from worker.proxy.haproxy_state import SPARE_MIN, SPECIAL

@@ -21,6 +21,7 @@ from common.wire.rpc import CONNECT_S, unreachable_error
 from manager.ca.authority import node_removed_error
 from manager.dispatcher.assignments.secret_fetcher import FetchSecret
 from manager.dispatcher.dispatcher import Dispatcher, _no_drivers
+from manager.routes.route_table import RouteTable
 from manager.store.store import Store
 from tests.support import build
 from tests.support.fakes.fake_engine import FakeEngine, FakeNetworks, NoLocalVolumes, handlers_of
@@ -190,6 +191,7 @@ class AgentsWorld:
             self.store,
             LoopClock(),
             self.rng,
+            make_routes=RouteTable,
             orphan_s=self.orphan_s,
             silent_elsewhere=self.silent_managers.__contains__,
             ask_driver=self.ask_driver,

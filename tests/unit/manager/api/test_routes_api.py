@@ -21,8 +21,8 @@ from common.model.task import ContainerSpec, PortConfig, ResourceRequirements, R
 from lab.routes import certificate
 from manager.acme.host_certificates import routed_hosts
 from manager.diagnosis.route_problems import route_problems
-from manager.dispatcher.assignments.route_table import RouteTable
 from manager.routes.listing import all_routes
+from manager.routes.route_table import RouteTable
 from manager.routes.status import route_statuses
 from tests.support import build
 from tests.unit.manager.api.conftest import World

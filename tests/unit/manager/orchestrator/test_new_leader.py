@@ -27,6 +27,7 @@ from manager.orchestrator.cron_jobs import CronJobs
 from manager.orchestrator.orchestrator import Orchestrator
 from manager.orchestrator.reconcile_state import Slot
 from manager.orchestrator.task_reaper import Reaper
+from manager.routes.route_table import RouteTable
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store, View
 from manager.store.view import O
@@ -103,7 +104,7 @@ async def test_a_new_leader_reads_a_limited_number_of_objects_in_each_step(
 
     monkeypatch.setattr(slot_tracker, "Slot", slot)
     learning = [make().load_state(view) for make in LOOPS]
-    learning.append(replay_stored_objects(view, lambda object: None))
+    learning.append(replay_stored_objects(view, lambda object: None, RouteTable.kinds))
     for each in learning:
         before = view.shown
         for _ in itertools.chain(each, [None]):

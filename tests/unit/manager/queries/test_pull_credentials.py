@@ -11,6 +11,7 @@ from common.model.task import ContainerSpec, TaskState
 from common.protocol.dispatcher import Assign
 from manager.dispatcher.assignments.assignments import Assignments
 from manager.queries import pull_credentials
+from manager.routes.route_table import RouteTable
 from manager.specs.outdated_tasks import is_task_outdated
 from node.api.cluster.services import _service_json
 from tests.support import build
@@ -81,7 +82,7 @@ def test_only_nodes_that_must_pull_an_image_get_its_credentials() -> None:
         build.task(service, id=id, slot=slot, node="n1", state=state)
         for id, slot, state in (("t1", 1, TaskState.PREPARING), ("t2", 2, TaskState.RUNNING))
     )
-    found = Assignments()
+    found = Assignments(RouteTable)
     load(found, [build.node("n1"), build.node("n2")], [], [service], [waiting, running])
     found.flush()
     first = found.subscribe_node("n1")

@@ -19,6 +19,7 @@ from common.model.task import (
 )
 from common.protocol.dispatcher import Assign
 from manager.dispatcher.assignments.assignments import Assignments
+from manager.routes.route_table import RouteTable
 from tests.support import build
 from tests.support.simulation.assignments import load
 from worker.agent.task_secrets import TaskSecrets, secret_and_config_files
@@ -118,7 +119,7 @@ async def test_a_config_without_templating_is_not_changed() -> None:
 
 def test_nodes_get_only_the_secrets_of_their_tasks() -> None:
     """If a secret does not exist, the other secrets are still sent."""
-    assignments = Assignments()
+    assignments = Assignments(RouteTable)
     mine = task(("key",))
     load(
         assignments,

@@ -39,6 +39,7 @@ from common.protocol.endpoint_table import (
     table_digest,
 )
 from manager.dispatcher.assignments.assignments import Assignments
+from manager.routes.route_table import RouteTable
 from manager.specs import revisions
 from tests.support import build
 from tests.support.simulation.assignments import load
@@ -120,7 +121,7 @@ def task(
 
 @pytest.fixture
 def assignments() -> Assignments:
-    assignments = Assignments()
+    assignments = Assignments(RouteTable)
     load(assignments, [node(1), node(2), node(3)], [network("a"), network("b")], [service("a")], [])
     assignments.flush()
     return assignments
@@ -459,7 +460,7 @@ def test_an_orphaned_task_is_removed_from_its_node(assignments: Assignments) -> 
 @pytest.mark.parametrize("seed", range(40))
 def test_incremental_and_complete_messages_give_the_same_result(seed: int) -> None:
     rng = random.Random(seed)
-    assignments, mirrors = Assignments(), {}
+    assignments, mirrors = Assignments(RouteTable), {}
     world: dict[str, object] = {}
     for _ in range(120):
         _random_change(rng, assignments, world)
@@ -475,7 +476,7 @@ def test_incremental_and_complete_messages_give_the_same_result(seed: int) -> No
     flush = assignments.flush()
     for id, assign in flush.increments.items():
         mirrors[id].take(assign)
-    fresh = Assignments()
+    fresh = Assignments(RouteTable)
     by_kind = {kind: [o for o in world.values() if isinstance(o, kind)] for kind in _KINDS}
     load(fresh, by_kind[Node], by_kind[Network], by_kind[Service], by_kind[Task])  # type: ignore[arg-type]
     fresh.flush()
@@ -542,7 +543,7 @@ def test_an_alias_of_a_service_resolves_to_its_vip_like_its_name(assignments: As
 
 def test_a_plain_containers_endpoint_is_inactive_after_a_reboot_of_its_node() -> None:
     """The endpoint exists as long as the container has an address."""
-    assignments, mirrors = Assignments(), {id: Mirror() for id in ("node-1", "node-2")}
+    assignments, mirrors = Assignments(RouteTable), {id: Mirror() for id in ("node-1", "node-2")}
     load(assignments, [node(1), node(2)], [network("a")], [], [])
     assignments.flush()
     for id, mirror in mirrors.items():
@@ -578,7 +579,7 @@ def test_peers_have_their_further_addresses(assignments: Assignments) -> None:
 
 
 def test_a_container_on_a_silent_node_keeps_its_name_until_another_one_has_it() -> None:
-    assignments, mirror = Assignments(), Mirror()
+    assignments, mirror = Assignments(RouteTable), Mirror()
     near, far = build.node("node-1"), build.node("node-2")
     far = replace(far, status=NodeStatus(state=NodeState.DOWN, awaited_until=far.created_at))
     old, client, new = (

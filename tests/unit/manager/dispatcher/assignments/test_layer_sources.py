@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 from common.model.task import TaskState
 from common.protocol.layer_peers import HOLDERS_MAX, ImagePeer, choose_layer_source
 from manager.dispatcher.assignments.assignments import Assignments
+from manager.routes.route_table import RouteTable
 from tests.support import build
 from tests.support.simulation.assignments import load
 
@@ -49,7 +50,7 @@ def test_nodes_learn_only_of_peers_with_the_same_service_and_image() -> None:
         build.task(other, id="t5", node="n5", state=TaskState.RUNNING),
         build.task(web, id="t6", slot=6, node="down", state=TaskState.RUNNING),
     ]  # fmt: skip
-    found = Assignments()
+    found = Assignments(RouteTable)
     nodes = [build.node(f"n{number}") for number in range(1, 6)]
     load(found, nodes, [], [web, other], tasks)
     assert found.index.nodes_with_image("n1", "t1") == {"n1": False, "n2": True}
@@ -64,7 +65,7 @@ def test_all_nodes_of_a_large_service_learn_of_the_same_few_peers() -> None:
         build.task(web, id=f"t{number}", slot=number, node=f"n{number}", state=TaskState.PREPARING)
         for number in numbers
     ]
-    found = Assignments()
+    found = Assignments(RouteTable)
     load(found, [build.node(f"n{number}") for number in numbers], [], [web], tasks)
     answers = {tuple(found.index.nodes_with_image(task.node_id, task.id)) for task in tasks}
     assert len(answers) == 1

@@ -14,8 +14,8 @@ from common.model.proxy_network import NETWORK_ID, PROXY
 from common.model.service import Service
 from common.model.task import NetworkAttachment, Task, TaskState
 from common.protocol.dispatcher import Assign, EncodedAssign, decode_to_agent, encode
-from manager.dispatcher.assignments import route_table
 from manager.dispatcher.assignments.assignments import Assignments
+from manager.routes import route_table
 from manager.specs import revisions
 from tests.support import build
 from worker.proxy.route_table import RouteTable
@@ -61,7 +61,7 @@ def change(rng: random.Random) -> Object:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_only_nodes_with_a_proxy_get_the_table_and_it_matches_the_store(seed: int) -> None:
-    rng, assignments, table = random.Random(seed), Assignments(), RouteTable()
+    rng, assignments, table = random.Random(seed), Assignments(route_table.RouteTable), RouteTable()
     store: dict[str, Object] = {}
 
     def take(node: str, sent: EncodedAssign) -> None:
@@ -157,7 +157,7 @@ def test_the_last_task_of_a_release_lingers_and_then_leaves_the_proxies_first() 
     def stop(old: Task) -> Task:
         return replace(old, desired_state=TaskState.SHUTDOWN)
 
-    assignments = Assignments()
+    assignments = Assignments(route_table.RouteTable)
     table = RouteTable()
     stopped: list[str] = []
     assignments.observe(replace(build.node("n1"), id="n1"), removed=False)
@@ -228,7 +228,7 @@ def test_during_updates_only_running_tasks_get_requests_and_none_lingers_for_goo
     def task_ids(servers: Iterable[str]) -> set[str]:
         return {"web-" + at.removeprefix("10.0.0.").removesuffix(":80") for at in servers}
 
-    rng, assignments, table = random.Random(seed), Assignments(), RouteTable()
+    rng, assignments, table = random.Random(seed), Assignments(route_table.RouteTable), RouteTable()
     nodes = [replace(build.node(id), id=id) for id in NODES]
     store = {
         each.id: each for each in (*nodes, released("web:0", 1), task(service(PROXY), 1, "n1"))

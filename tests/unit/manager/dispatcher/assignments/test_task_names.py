@@ -18,6 +18,7 @@ from common.model.task import (
 from common.protocol.dispatcher import Assign, decode_to_agent, encode
 from common.protocol.endpoint_table import IngressBackend
 from manager.dispatcher.assignments.assignments import Assignments
+from manager.routes.route_table import RouteTable
 from tests.support import build
 from worker.network.dns.name_resolution import NetworkScope, lookup
 from worker.network.endpoint_table import EndpointTable
@@ -48,7 +49,7 @@ def task(slot: int, state: TaskState = TaskState.STARTING, hostname: str = "") -
 
 def table(*changes: Node | Service | Task) -> EndpointTable:
     """Return the table of the first node, which gets each change by itself."""
-    assignments = Assignments()
+    assignments = Assignments(RouteTable)
     result = EndpointTable()
     messages = [assignments.subscribe_node("node-1")]
     for change in (*NODES, replace(build.network("a"), id="a", vni=4097), service(), *changes):

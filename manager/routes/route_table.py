@@ -8,7 +8,6 @@ the requests for files that the other releases lack.
 """
 
 import contextlib
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -31,12 +30,10 @@ from common.protocol.route_table import (
     RouteOptions,
     server_name,
 )
-from manager.dispatcher.assignments.endpoint_entries import has_endpoints, strip_prefix_length
-from manager.dispatcher.assignments.releases import by_release
-from manager.queries import route_password
-from manager.routes import baselines, error_page, maintenance
+from manager.routes import baselines, error_page, maintenance, route_password
 from manager.routes.cookie_domains import cookie_domains
 from manager.routes.listing import ServiceRoute, service_routes
+from manager.routes.releases import by_release
 from manager.specs import extensions, revisions
 from manager.specs.outdated_tasks import matches_spec
 
@@ -60,7 +57,9 @@ class _Target(NamedTuple):
 
 
 class RouteTable:
-    """The routes and certificates that proxies should have."""
+    """The routes and certificates that proxies should have. The dispatcher's `RouteSource`."""
+
+    kinds: tuple[type[Object], ...] = (Certificate, AcmeAccount, ServiceBaseline, RouteMaintenance)
 
     def __init__(self, serving: TasksOfService, starting: TasksOfService = lambda _: ()) -> None:
         """`serving` returns the tasks that can take requests, `starting` those that will."""
@@ -76,7 +75,6 @@ class RouteTable:
         self._thumbprint = ""
         self._cluster: Cluster | None = None
         self._trusted: tuple[str, ...] = ()
-        self.nodes: Counter[str] = Counter()  # node id -> number of its unfinished proxies
         self._stale: dict[str, None] = {}  # ids of services whose entries may have changed
         self._has_news = False  # whether anything else may have changed
         self._table = RouteChange(complete=True)  # as of the last `pop_change`
@@ -194,13 +192,6 @@ class RouteTable:
         if task is not None:
             self.on_task_changed(task)
         return task is not None
-
-    def adjust_proxy_count(self, task: Task, step: int) -> None:
-        """Count `task` for its node (`step` 1), or no longer (-1), if it is a proxy."""
-        if proxy_network.is_proxy_task(task) and has_endpoints(task):
-            self.nodes[task.node_id] += step
-            if not self.nodes[task.node_id]:
-                del self.nodes[task.node_id]
 
     def pop_change(self) -> RouteChange | None:
         """Return the change since the last call, or None."""
@@ -393,7 +384,7 @@ def _address(task: Task) -> str:
     """Return the address at which proxies reach `task`, or ""."""
     for attachment in task.networks_attachments:
         if attachment.network_id == proxy_network.NETWORK_ID and attachment.addresses:
-            return strip_prefix_length(attachment.addresses[0])
+            return attachment.addresses[0].partition("/")[0]
     return ""
 
 
