@@ -8,6 +8,7 @@ from common.config import DaemonConfig
 from common.csi import client as csi
 from common.docker.docker_plugins import DockerPlugins
 from common.ids import IdGenerator
+from common.protocol.port_checks import PortReport
 from common.to_process import run_in_process
 from manager import leader_loops
 from manager.acme.acme_client import AcmeClient
@@ -50,6 +51,7 @@ from manager.routes.monitor import RouteMonitor
 from manager.routes.route_table import RouteTable
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store
+from manager.verdicts.port_checks import PortChecks
 from manager.verdicts.route_checks import RouteChecks
 from manager.volume_operations.abandoned_copies import AbandonedCopies
 from manager.volume_operations.reverts import VolumeReverts
@@ -103,7 +105,9 @@ class ManagerComponents:
         dispatcher = self._create_dispatcher()
         managers = list_managers(self._raft.status)
         own_id = next((manager.node_id for manager in managers if manager.leader), "")
-        monitor = RouteMonitor(self._store, self._clock, own_id, dispatcher.ports, dispatcher.stops)
+        ports = PortChecks(self._store, dispatcher.queue_message)
+        dispatcher.add_handler(PortReport, ports.on_report)
+        monitor = RouteMonitor(self._store, self._clock, own_id, ports, dispatcher.stops)
         route_checks = RouteChecks(self._store, self._clock, monitor)
         asks = dispatcher.local_volumes
         moves = VolumeMoves(
@@ -127,7 +131,7 @@ class ManagerComponents:
             Provisioner(self._store, CSIController(self._storage)),
             moves,
             route_checks,
-            dispatcher.ports,
+            ports,
             AbandonedCopies(self._store, asks),
             StackExpirer(self._store, self.api.stacks, asks, self._clock),
             VolumeSizeRecorder(self._store, asks),
@@ -153,8 +157,9 @@ class ManagerComponents:
             volume_moves=moves,
             restores=restores,
             returns=returns,
-            notifier=self._create_notifier(dispatcher, monitor),
+            notifier=self._create_notifier(dispatcher, monitor, ports),
             routes=route_checks,
+            ports=ports,
             backups=backups,
             plans=BackupPlans(store=self._store, asks=asks, ids=self._ids, own_id=own_id),
         )
@@ -192,14 +197,16 @@ class ManagerComponents:
             RootRotation(lambda root: new_token(root.encode(), self._rng)),
         ]
 
-    def _create_notifier(self, dispatcher: Dispatcher, monitor: RouteMonitor) -> Notifier:
+    def _create_notifier(
+        self, dispatcher: Dispatcher, monitor: RouteMonitor, ports: PortChecks
+    ) -> Notifier:
         return Notifier(
             store=self._store,
             clock=self._clock,
             managers=lambda: list_managers(self._raft.status),
             call=partial(webhook.call, self._proxies),
             monitor=monitor,
-            port_faults=dispatcher.ports.faults,
+            port_faults=ports.faults,
             resources=lambda: dispatcher.resources.by_node,
             pressure=dispatcher.shortages.pressure.copy,
         )

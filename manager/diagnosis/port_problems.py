@@ -17,9 +17,9 @@ from common.protocol.problem import Problem
 from common.reason_codes import Reason
 from manager.diagnosis.advice import Advice, format_count, format_names, service_update_command
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
-from manager.dispatcher.requests.port_checks import published_ports
 from manager.queries.nodes import hostname_or_id
 from manager.routes import baselines, port_status
+from manager.verdicts.port_checks import published_ports
 
 
 class _Finding(NamedTuple):

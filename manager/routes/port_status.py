@@ -25,7 +25,7 @@ class PortStatus(NamedTuple):
 
 
 class PortResults(Protocol):
-    """See `manager/dispatcher/requests/port_checks.py`."""
+    """See `manager/verdicts/port_checks.py`."""
 
     def statuses(self, view: View, service: Service) -> list[PortStatus]: ...
     async def check_now(self, node_ids: Collection[str]) -> None: ...

@@ -34,6 +34,7 @@ from manager.raft.node import RaftNode
 from manager.routes.route_table import RouteTable
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store
+from manager.verdicts.port_checks import PortChecks
 from node.api.cluster.events import relay_cluster_events
 from node.host.host_change_watcher import HostChangeWatcher
 from node.membership.addresses.init_join_requests import InitRequest, JoinRequest
@@ -94,6 +95,7 @@ class Parts:
         rotating = root_rotation.RootRotation(lambda root: new_token(root.encode(), self._rng))
         loops = service_loops(self._ids, Scheduler())  # the allocator gives nodes their subnets
         unused = dict.fromkeys(LeaderComponents.__struct_fields__[3:])
+        unused["ports"] = PortChecks(self._store, dispatcher.queue_message)
         return LeaderComponents(dispatcher, [*loops, rotating], [self._failing], **unused)
 
 

@@ -25,7 +25,7 @@ DAEMON = """
 import datetime as dt
 import common.clock, common.version
 import manager.dispatcher.requests.connectivity_checks as checks
-import manager.dispatcher.requests.port_checks as ports
+import manager.verdicts.port_checks as ports
 import worker.network.controller.peer_probes as probes
 checks.CHECK_S, probes._WAIT_S = 0.4, 0.1
 ports.CHECK_S = 0.4

@@ -17,7 +17,7 @@ from manager.alerts.webhook import DeliveryResult
 from manager.api.alerts import Alerts
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.port_problems import port_problems
-from manager.dispatcher.requests.port_checks import FIRST_CHECK_S, PortChecks
+from manager.verdicts.port_checks import FIRST_CHECK_S, PortChecks
 from tests.support import build
 from tests.support.fakes.memory_proposer import LoopClock, memory_store
 

@@ -23,13 +23,13 @@ from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.deployment_problems import deployment_problems
 from manager.diagnosis.route_probes import QUICK_S, exposed_services, probe_now
 from manager.diagnosis.route_problems import probed_problems
-from manager.dispatcher.requests.port_checks import PortChecks
 from manager.history.route_incidents import detect_incidents
 from manager.routes import proxy_service
 from manager.routes.monitor import RouteMonitor
 from manager.routes.readings import read_routes
 from manager.routes.traffic_history import STEP, TrafficHistory
 from manager.specs import revisions
+from manager.verdicts.port_checks import PortChecks
 from manager.verdicts.route_checks import RouteChecks
 from tests.support import build
 from tests.support.fakes.memory_proposer import LoopClock, memory_store
