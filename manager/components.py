@@ -33,6 +33,7 @@ from manager.control.loop import Loop
 from manager.csi.csi_controller import CSIController
 from manager.csi.provisioner import Provisioner
 from manager.deployments.deployer import Deployer
+from manager.deployments.garbage_collector import GarbageCollector
 from manager.deployments.release_watcher import ReleaseWatcher
 from manager.dispatcher.assignments.secret_plugin_client import plugin_secret_fetcher
 from manager.dispatcher.dispatcher import Dispatcher
@@ -40,7 +41,6 @@ from manager.dispatcher.liveness.tcp_probe import accepts_connections
 from manager.orchestrator.autoscale import Autoscaler
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.cron_jobs import CronJobs
-from manager.orchestrator.garbage_collector import GarbageCollector
 from manager.orchestrator.rebalance import Rebalancer
 from manager.orchestrator.task_reaper import Reaper
 from manager.orchestrator.volume_drain import VolumeEnforcer

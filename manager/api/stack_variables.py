@@ -22,8 +22,7 @@ from common.model.stack_inputs import COPIED_FROM, StackInputs, changed_variable
 from common.release_versions import is_older
 from manager.access import approvals, earlier_approvals
 from manager.access.authorization import authorize_changes
-from manager.deployments import contents, history, variable_origins
-from manager.orchestrator import removed_stacks
+from manager.deployments import contents, history, removed_stacks, variable_origins
 from manager.queries.stacks import stack_objects
 from manager.store.view import Tx, View
 

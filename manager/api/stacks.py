@@ -37,8 +37,8 @@ from manager.api import admission, networks, services, stack_variables, validate
 from manager.api.list_filters import Filters, Test, apply_filters
 from manager.api.secrets import K, S, SecretsAndConfigs
 from manager.api.viewable_source import viewable_source
-from manager.deployments import contents, history, project_files, version_changes
-from manager.orchestrator import removed_stacks, secret_versions, service_conflicts
+from manager.deployments import contents, history, project_files, removed_stacks, version_changes
+from manager.orchestrator import secret_versions, service_conflicts
 from manager.queries import cluster_volumes, pull_credentials, visibility
 from manager.queries.backup_job_template import find_backup_template
 from manager.queries.lookup import not_found

@@ -17,9 +17,8 @@ from common.model.stack_inputs import (
     variables_by_place,
 )
 from common.release_versions import is_older
-from manager.deployments import contents, history, variable_origins
+from manager.deployments import contents, history, removed_stacks, variable_origins
 from manager.deployments.variable_origins import Sending
-from manager.orchestrator import removed_stacks
 from manager.queries.stacks import stack_objects
 from manager.store.view import View
 

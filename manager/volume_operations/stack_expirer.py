@@ -23,7 +23,7 @@ from common.model.stack import Stack, StackExpiry, StackSpec
 from manager.api.stacks import Stacks
 from manager.audit import storage
 from manager.deployments import expiry as rules
-from manager.orchestrator import removed_stacks
+from manager.deployments import removed_stacks
 from manager.store.store import Store, Tx
 from manager.volume_operations import expired_volumes
 from manager.volume_operations.node_volumes import VolumeRequester

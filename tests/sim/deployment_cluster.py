@@ -23,11 +23,11 @@ from common.model.task import (
 from common.readiness_verdict import Verdict, VerdictState
 from manager.allocator.allocator import Allocator
 from manager.deployments.deployer import Deployer
+from manager.deployments.garbage_collector import GarbageCollector
 from manager.deployments.release_watcher import ReleaseWatcher
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.deployment_problems import deployment_problems
 from manager.history.incident_detector import IncidentDetector
-from manager.orchestrator.garbage_collector import GarbageCollector
 from tests.support import build
 from tests.support.fakes.fake_agents import FakeAgents, Leader, image_of, running, until
 from tests.support.fakes.memory_proposer import LoopClock, memory_store

@@ -7,9 +7,9 @@ from common.errors import ShoalError
 from common.model.service import Service
 from common.model.task import Task
 from manager.control.loop import Loop
+from manager.deployments.garbage_collector import GarbageCollector
 from manager.orchestrator.autoscale import Autoscaler
 from manager.orchestrator.cron_jobs import CronJobs
-from manager.orchestrator.garbage_collector import GarbageCollector
 from tests.support.simulation.census import census
 from tests.support.simulation.cluster_chaos import QUIET_S, ClusterWorld, Workload
 

@@ -31,8 +31,8 @@ from common.version import VERSION
 from manager import leader_loops
 from manager.control.loop import Loop
 from manager.deployments.deployer import Deployer
+from manager.deployments.garbage_collector import GarbageCollector
 from manager.dispatcher import status_updates
-from manager.orchestrator.garbage_collector import GarbageCollector
 from manager.orchestrator.task_reaper import Reaper
 from manager.orchestrator.volume_home_reconciler import VolumeHomeReconciler
 from manager.scheduler.scheduler import Scheduler

@@ -11,7 +11,7 @@ from common.model.service import ReplicatedJob, ServiceMode, UpdateStatus
 from common.model.stack import Stack, StackSpec
 from common.model.task import TaskState
 from manager.control.chunked_iteration import exhaust_iterator
-from manager.orchestrator.garbage_collector import PAUSE, PERIOD, GarbageCollector
+from manager.deployments.garbage_collector import PAUSE, PERIOD, GarbageCollector
 from tests.support import build
 from tests.unit.manager.api.conftest import World
 from tests.unit.manager.api.secret_specs import KEY, using

@@ -13,8 +13,8 @@ from common.model.node import Node, VolumeInventory
 from common.model.service import Service
 from common.model.stack import Stack
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord
+from manager.deployments.garbage_collector import PAUSE, GarbageCollector
 from manager.history.timeline import KINDS, Timeline
-from manager.orchestrator.garbage_collector import PAUSE, GarbageCollector
 from manager.volume_operations import stack_expirer
 from tests.support.team import running_team
 

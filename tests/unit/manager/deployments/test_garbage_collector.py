@@ -4,7 +4,7 @@ from common.model.base import Annotations
 from common.model.stack import LeftoverVariables, Stack
 from common.model.stack_inputs import StackInputs
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord
-from manager.orchestrator.garbage_collector import PAUSE, GarbageCollector
+from manager.deployments.garbage_collector import PAUSE, GarbageCollector
 from tests.support.fakes.counted_reads import count_reads
 from tests.support.fakes.memory_proposer import memory_store
 

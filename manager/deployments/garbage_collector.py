@@ -14,7 +14,8 @@ from common.model.secret import Config, Secret
 from common.model.service import Service
 from common.model.stack import Stack
 from common.model.volume import VolumeRecord
-from manager.orchestrator import removed_stacks, secret_versions
+from manager.deployments import removed_stacks
+from manager.orchestrator import secret_versions
 from manager.queries import stacks
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
