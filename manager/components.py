@@ -32,6 +32,7 @@ from manager.component_types import LeaderComponents, Runnable
 from manager.control.loop import Loop
 from manager.csi.csi_controller import CSIController
 from manager.csi.provisioner import Provisioner
+from manager.deployments.compose_rules import ComposeRules
 from manager.deployments.deployer import Deployer
 from manager.deployments.garbage_collector import GarbageCollector
 from manager.deployments.release_watcher import ReleaseWatcher
@@ -178,7 +179,7 @@ class ManagerComponents:
         )
 
     def _create_loops(self, dispatcher: Dispatcher, route_checks: RouteChecks) -> list[Loop]:
-        scheduler = Scheduler(dispatcher.resources)
+        scheduler = Scheduler(dispatcher.resources, stacks=ComposeRules())
         return [
             *leader_loops.service_loops(self._ids, scheduler),
             ClusterUpgrader(),

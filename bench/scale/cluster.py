@@ -35,6 +35,7 @@ from common.model.task import (
 from manager import leader_loops
 from manager.api.services import Services
 from manager.control.loop import Loop
+from manager.deployments.compose_rules import ComposeRules
 from manager.dispatcher.requests.task_stats import TaskUsageCache
 from manager.orchestrator.autoscale import Autoscaler
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
@@ -114,7 +115,7 @@ class Sim:
 
     def loops(self) -> list[Loop]:
         """Return most of a leader's control loops, which `manager/components.py` lists."""
-        scheduler = Scheduler()
+        scheduler = Scheduler(stacks=ComposeRules())
         return [
             *leader_loops.service_loops(self.ids, scheduler),
             CronJobs(),

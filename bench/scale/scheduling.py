@@ -32,6 +32,7 @@ from bench.scale.cluster import (
 from common.model.base import Object
 from common.model.service import Service
 from common.model.task import Task, TaskSpec
+from manager.deployments.compose_rules import ComposeRules
 from manager.scheduler.node_order_cache import NodeOrderCache
 from manager.scheduler.nodeset import NodeSet
 from manager.scheduler.placement import place_tasks
@@ -109,7 +110,9 @@ async def schedule(case: str, load: Load) -> Row:
             assert stored is not None
             await sim.put_all(_pending_tasks(stored, load))
     counter = Counter(sim.store, assigned)
-    cost = await sim.run_until([Scheduler()], lambda: counter.count() >= load.tasks, None)
+    cost = await sim.run_until(
+        [Scheduler(stacks=ComposeRules())], lambda: counter.count() >= load.tasks, None
+    )
     return Row(case, "schedule", cost, load.tasks, _note(sim))
 
 

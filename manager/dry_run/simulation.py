@@ -21,6 +21,7 @@ from common.model.service import Service, UpdateConfig
 from common.model.task import Task, TaskState
 from manager.allocator.allocator import Allocator
 from manager.control.loop import Loop
+from manager.deployments.compose_rules import ComposeRules
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.dependencies import runs_to_completion
 from manager.orchestrator.orchestrator import Orchestrator
@@ -68,7 +69,7 @@ class Simulation:
             ConstraintEnforcer(),
             VolumeHomeReconciler(),
             allocator := Allocator(),
-            scheduler := Scheduler(reports, polls=False),
+            scheduler := Scheduler(reports, polls=False, stacks=ComposeRules()),
         )
         self._tasks: dict[str, None] = {}  # ids of tasks for which a node may have work to do
         self.services: dict[str, None] = {}  # ids of services whose tasks have changed

@@ -15,7 +15,7 @@ class _Stack(Model, frozen=True):
 
 
 class _Contents(Model, frozen=True):
-    """A part of `DeploymentContents`, whose package depends on the scheduler."""
+    """A part of `DeploymentContents`, whose package depends on this one."""
 
     stack: _Stack
 

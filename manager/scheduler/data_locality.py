@@ -9,8 +9,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskSpec, TaskState
 from common.model.volume import CopyState, VolumeRecord, is_bind_record_name
 from common.reason_codes import NO_CAUSE, Cause, Reason
-from manager.queries import group_majority, kept_files
-from manager.queries.held_specs import held_specs
+from manager.queries import group_majority
 from manager.queries.nodes import (
     constraints_allow,
     hostname_or_id,
@@ -21,6 +20,7 @@ from manager.queries.nodes import (
 from manager.scheduler.nodeinfo import NodeInfo, service_version_key
 from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.placement import is_replacement_unplaceable, place_tasks, room_for_task
+from manager.scheduler.stack_rules import StackRules
 from manager.specs import local_volumes, update_order
 from manager.specs.local_volumes import ANYWHERE, HOME, VolumeScope
 from manager.store.view import Tx, View
@@ -38,7 +38,7 @@ from manager.volume_rules.nodes_with_copies import is_moved_by_constraints
 
 
 def choose_node_with_data(
-    tx: Tx, nodes: NodeSet, service: Service, task: Task, now: dt.datetime
+    tx: Tx, nodes: NodeSet, stacks: StackRules, service: Service, task: Task, now: dt.datetime
 ) -> tuple[str, Cause] | None:
     """Return the id of a node for `task`, or "" and the reason why the task has to wait.
 
@@ -51,7 +51,7 @@ def choose_node_with_data(
     writers = homes.writer_conflicts(tx, service, task)
     # Tasks that any node will do for are placed later and together, so twins would miss each other.
     if not (found or tracked or writers or homes.has_duplicate_service(tx, service, task)):
-        if (result := _place_with_own_files(tx, nodes, service, task, now)) is not None:
+        if (result := _place_with_own_files(tx, nodes, stacks, service, task, now)) is not None:
             return result
         last = _last_node(tx, nodes, task, now)
         return _place_as_before(tx, nodes, service, task, last, now)
@@ -61,7 +61,7 @@ def choose_node_with_data(
         return "", twins[at]
     if not cause and not (_is_rebalanced(tx, task) and sharing.service_policy(tx, service) != HOME):
         unfit = _unfit(tx, service, task, found, [record for record, _ in tracked]) | twins
-        node_id, cause = _place_at_home(tx, nodes, service, task, found, unfit, now)
+        node_id, cause = _place_at_home(tx, nodes, stacks, service, task, found, unfit, now)
     if not node_id and _may_leave(tx, nodes, service, task, found, cause):
         node_id, cause = _place_elsewhere(tx, nodes, task, found, twins, now)
     if (node := tx.get(Node, node_id)) is not None:
@@ -141,6 +141,7 @@ def _kept_for_members(view: View, service: Service) -> dict[str, Cause]:
 def _place_at_home(
     view: View,
     nodes: NodeSet,
+    stacks: StackRules,
     service: Service,
     task: Task,
     found: list[VolumeLocation],
@@ -153,7 +154,7 @@ def _place_at_home(
         last = [info for info in _last_node(view, nodes, task, now) if info.id not in unfit]
         if (result := _place_as_before(view, nodes, service, task, last, now)) is not None:
             return result
-        preferences += _with_sharers(view, nodes, service) if found else ()
+        preferences += _with_sharers(view, nodes, stacks, service) if found else ()
         preferences += _with_files_of_replicas(view, nodes, service, task)
     for preferred in preferences:
         among = [info for info in preferred if info.id not in unfit]
@@ -278,12 +279,12 @@ def _last_node(view: View, nodes: NodeSet, task: Task, now: dt.datetime) -> list
 
 
 def _place_with_own_files(
-    view: View, nodes: NodeSet, service: Service, task: Task, now: dt.datetime
+    view: View, nodes: NodeSet, stacks: StackRules, service: Service, task: Task, now: dt.datetime
 ) -> tuple[str, Cause] | None:
     """Place a restarted stateful task on its node, or let it wait. Return None if it may leave."""
-    if not kept_files.stays_with_files(service.spec) or _is_rebalanced(view, task):
+    if not stacks.stays_with_files(service.spec) or _is_rebalanced(view, task):
         return None
-    last = kept_files.find_restarted_task(view, task)
+    last = stacks.restarted_task(view, task)
     if last is None or sharing.service_policy(view, service) != HOME:
         return None
     node = view.get(Node, last.node_id)
@@ -336,12 +337,14 @@ def _has_files(view: View, service: Service, task: Task) -> bool:
     )
 
 
-def _with_sharers(view: View, nodes: NodeSet, service: Service) -> Iterator[list[NodeInfo]]:
+def _with_sharers(
+    view: View, nodes: NodeSet, stacks: StackRules, service: Service
+) -> Iterator[list[NodeInfo]]:
     """Yield the nodes that suit the services which share volumes with `service`, best first.
 
     They will all need the same node, also those that are connected only through a third service.
     """
-    held = held_specs(view, consumers.service_stack(service.spec))
+    held = stacks.coming_specs(view, consumers.service_stack(service.spec))
     group = colocation.find_group(view, service, held)
     if len(group.services) == 1:
         return

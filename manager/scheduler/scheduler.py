@@ -25,11 +25,9 @@ from common.model.task import Task, TaskState, TaskStatus
 from common.model.volume import ClusterVolume, VolumeHome, VolumeRecord
 from common.reason_codes import NO_CAUSE, WAITS_FOR_ROOM, Cause, Reason
 from manager.control.chunked_iteration import for_each_in_chunks, sorted_by_age
-from manager.queries import kept_files
 from manager.queries.cluster_volumes import cluster_mounts
 from manager.scheduler.awaited_ports import choose_awaited_ports
 from manager.scheduler.data_locality import choose_node_with_data, volume_writer_conflict
-from manager.scheduler.health_rule import choose_health_rule
 from manager.scheduler.node_order_cache import NodeOrderCache
 from manager.scheduler.node_room import RoomNeed
 from manager.scheduler.nodeinfo import SpecKey, service_version_key
@@ -48,6 +46,7 @@ from manager.scheduler.room_need import (
     outgoing_memory,
     serving_predecessor,
 )
+from manager.scheduler.stack_rules import StackRules
 from manager.scheduler.vacant_slots import VacantSlots, task_slot_key
 from manager.specs.local_volumes import has_data_binds, has_local_data, volume_mounts
 from manager.store.change import Event
@@ -84,9 +83,16 @@ class Scheduler:
     It knows the tasks on each node from committed events and from its own decisions.
     """
 
-    def __init__(self, reports: ResourceReports | None = None, *, polls: bool = True) -> None:
+    def __init__(
+        self,
+        reports: ResourceReports | None = None,
+        *,
+        stacks: StackRules | None = None,
+        polls: bool = True,
+    ) -> None:
         """Without `polls`, `reports` never change, as in a dry run."""
         self._reports = reports
+        self._stacks = stacks or StackRules()
         self._polls = polls
         self._poll_at: dt.datetime | None = None
         self._outgoing: dict[str, int] = {}  # `outgoing_memory` by node id, for one pass
@@ -295,7 +301,7 @@ class Scheduler:
                 self._short_of_room.add(task.id)
             elif task.node_id:
                 self._check(tx, task, now)
-            elif _follows_files(tx, task) and self._place_with_data(tx, task, now):
+            elif _follows_files(tx, self._stacks, task) and self._place_with_data(tx, task, now):
                 continue
             else:
                 groups.setdefault(_group(task), []).append(task)
@@ -348,7 +354,7 @@ class Scheduler:
             if (
                 _wants_place(task)
                 and not cluster_mounts(task.spec)
-                and not _may_have_data(tx, task)
+                and not _may_have_data(tx, self._stacks, task)
             ):
                 groups.setdefault(_group(task), []).append(task)
         for group in groups.values():
@@ -381,7 +387,7 @@ class Scheduler:
                 continue
             claimed = self._nodes.claim_generic_resources(task.id) if claims else ()
             self._placed.add(task.id)
-            health_rule = choose_health_rule(tx, task)
+            health_rule = self._stacks.health_rule(tx, task)
             found[task.id] = replace(
                 task,
                 node_id=id,
@@ -389,7 +395,7 @@ class Scheduler:
                 assigned_generic_resources=claimed,
                 new_directories=missing_bind_sources.directories_to_create(tx, task, id),
                 health_rule=health_rule,
-                keeps_volumes=bool(health_rule) and kept_files.task_keeps_volumes(tx, task, id),
+                keeps_volumes=bool(health_rule) and self._stacks.keeps_volumes(tx, task, id),
                 awaited_ports=choose_awaited_ports(tx, task),
             )
         return found
@@ -464,7 +470,9 @@ class Scheduler:
     def _place_with_data(self, tx: Tx, task: Task, now: dt.datetime) -> bool:
         """Place `task` where its files are, or let it wait. Return False if any node will do."""
         service = tx.get(Service, task.service_id)
-        found = choose_node_with_data(tx, self._nodes, service, task, now) if service else None
+        if service is None:
+            return False
+        found = choose_node_with_data(tx, self._nodes, self._stacks, service, task, now)
         if found is None:
             return False
         node_id, reason = found
@@ -501,7 +509,7 @@ class Scheduler:
         if cluster_mounts(task.spec) and (node := self._node(node_id)) is not None:
             volumes = self._nodes.volumes.reserve_volumes(task, node)
         self._placed.add(task.id)
-        health_rule = choose_health_rule(tx, task)
+        health_rule = self._stacks.health_rule(tx, task)
         tx.change(
             task,
             node_id=node_id,
@@ -510,7 +518,7 @@ class Scheduler:
             volumes=volumes,
             new_directories=missing_bind_sources.directories_to_create(tx, task, node_id),
             health_rule=health_rule,
-            keeps_volumes=bool(health_rule) and kept_files.task_keeps_volumes(tx, task, node_id),
+            keeps_volumes=bool(health_rule) and self._stacks.keeps_volumes(tx, task, node_id),
             awaited_ports=choose_awaited_ports(tx, task),
         )
 
@@ -572,15 +580,15 @@ def _made_room_at(view: View, id: str) -> dt.datetime:
     return max((old.updated_at for old in stopped), default=ZERO_TIME)
 
 
-def _follows_files(view: View, task: Task) -> bool:
-    return has_local_data(task.spec) or kept_files.find_restarted_task(view, task) is not None
+def _follows_files(view: View, stacks: StackRules, task: Task) -> bool:
+    return has_local_data(task.spec) or stacks.restarted_task(view, task) is not None
 
 
-def _may_have_data(view: View, task: Task) -> bool:
+def _may_have_data(view: View, stacks: StackRules, task: Task) -> bool:
     """Whether files on some node may decide where `task` goes."""
     if task.node_id:  # it may be a second writer, also of a task that is not stored yet
         return any(volume_mounts(task.spec)) or has_data_binds(task.spec)
-    if not _follows_files(view, task):
+    if not _follows_files(view, stacks, task):
         return False
     has_records = any(volume_mounts(task.spec)) or has_data_binds(task.spec)
     return has_records or view.has(Task, slot=(task.service_id, task.slot))

@@ -45,6 +45,7 @@ from manager.access.authorization import authorize_exec
 from manager.allocator.allocator import Allocator
 from manager.api.stack_run import store_one_off_job
 from manager.deployments import history
+from manager.deployments.compose_rules import ComposeRules
 from manager.deployments.deployer import Deployer
 from manager.orchestrator.secret_versions import referenced_ids
 from manager.scheduler.scheduler import Scheduler
@@ -473,7 +474,11 @@ def one_per_node(version, replicas=3, order="stop-first", grace="10s"):
 async def use_scheduler(cluster):
     await cluster.leader.kill()
     cluster.agents.full = True
-    loops = [Allocator(), Scheduler(), Deployer(cluster.deployments, NoRoutes())]
+    loops = [
+        Allocator(),
+        Scheduler(stacks=ComposeRules()),
+        Deployer(cluster.deployments, NoRoutes()),
+    ]
     cluster.leader = Leader(cluster.store, IdGenerator(random.Random(3)), lambda: loops)
     cluster.leader.start()
 

@@ -32,6 +32,7 @@ from common.model.task import ResourceRequirements, Resources, RestartPolicy, Ta
 from manager.allocator.allocator import Allocator
 from manager.api.rebalance import RebalanceApi
 from manager.control.loop import Loop
+from manager.deployments.compose_rules import ComposeRules
 from manager.dry_run.planner import Planner
 from manager.orchestrator import dependencies, update
 from manager.orchestrator.cron_jobs import CronJobs
@@ -61,7 +62,7 @@ REFUSALS = (Conflict, Invalid, NotFound, NotSupported, Unavailable)
 @contextlib.asynccontextmanager
 async def cluster(rng: random.Random) -> AsyncIterator[World]:
     def others() -> list[Loop]:
-        scheduler = Scheduler()
+        scheduler = Scheduler(stacks=ComposeRules())
         return [
             Allocator(),
             scheduler,

@@ -21,9 +21,9 @@ from common.model.task import (
     TaskState,
 )
 from common.reason_codes import Cause, Reason
+from manager.deployments.health_rule import choose_health_rule
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.service_problems import service_problems
-from manager.scheduler.health_rule import choose_health_rule
 from tests.sim.deployment_cluster import cluster
 from tests.support import build
 from tests.support.fakes.memory_proposer import LoopClock

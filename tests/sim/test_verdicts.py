@@ -14,6 +14,7 @@ from common.model.task import PortConfig, RestartPolicy, Task, TaskState, TaskSt
 from common.readiness_verdict import Verdict, VerdictState
 from common.reason_codes import Reason
 from manager.allocator.allocator import Allocator
+from manager.deployments.compose_rules import ComposeRules
 from manager.dispatcher import status_updates
 from manager.dispatcher.assignments.endpoint_entries import is_serving
 from manager.orchestrator import job_time_limit
@@ -82,7 +83,11 @@ class Cluster(World):
 async def cluster():
     found = Cluster()
     await found.put(build.cluster(), build.node("n1"), build.node("n2"))
-    leader = Leader(found.store, IdGenerator(random.Random(2)), lambda: [Allocator(), Scheduler()])
+    leader = Leader(
+        found.store,
+        IdGenerator(random.Random(2)),
+        lambda: [Allocator(), Scheduler(stacks=ComposeRules())],
+    )
     leader.start()
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(found.agents.run()), group.create_task(found.crash_tasks())]
@@ -281,7 +286,7 @@ async def test_a_cancelled_run_stays_so_if_the_scheduler_sees_it_first(cluster):
     def cancel(tx):
         for task in job_time_limit.interrupt_tasks(tx.find(Task), "a failed deployment"):
             tx.put(task)
-        scheduler = Scheduler()
+        scheduler = Scheduler(stacks=ComposeRules())
         list(scheduler.load_state(tx))
         scheduler.reconcile(tx, tx.now)
 

@@ -23,6 +23,7 @@ from common.model.volume import ClusterVolume, TopologyRequirement, VolumeInfo
 from manager.allocator.allocator import Allocator
 from manager.control.loop import Loop
 from manager.csi.provisioner import Provisioner
+from manager.deployments.compose_rules import ComposeRules
 from manager.orchestrator.volume_drain import VolumeEnforcer
 from manager.scheduler.scheduler import Scheduler
 from tests.support import build
@@ -150,7 +151,7 @@ class Cluster:
         self._provisioning: asyncio.Task[None] | None = None
 
     def _loops(self) -> list[Loop]:
-        return [Allocator(), Scheduler(), VolumeEnforcer()]
+        return [Allocator(), Scheduler(stacks=ComposeRules()), VolumeEnforcer()]
 
     def start(self) -> None:
         run = Provisioner(self.world.store, self.disk).run()

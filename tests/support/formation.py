@@ -28,6 +28,7 @@ from manager.ca import root_rotation
 from manager.ca.authority import CertificateAuthority
 from manager.ca.join_tokens import new_token
 from manager.component_types import LeaderComponents
+from manager.deployments.compose_rules import ComposeRules
 from manager.dispatcher.dispatcher import Dispatcher
 from manager.leader_loops import service_loops
 from manager.raft.node import RaftNode
@@ -93,7 +94,9 @@ class Parts:
             first_leader=self._raft.is_first_leader,
         )
         rotating = root_rotation.RootRotation(lambda root: new_token(root.encode(), self._rng))
-        loops = service_loops(self._ids, Scheduler())  # the allocator gives nodes their subnets
+        loops = service_loops(
+            self._ids, Scheduler(stacks=ComposeRules())
+        )  # the allocator gives nodes their subnets
         unused = dict.fromkeys(LeaderComponents.__struct_fields__[3:])
         unused["ports"] = PortChecks(self._store, dispatcher.queue_message)
         return LeaderComponents(dispatcher, [*loops, rotating], [self._failing], **unused)

@@ -26,6 +26,7 @@ from common.model.task import SECOND, PortConfig, RestartPolicy, Task, TaskState
 from manager import leader_loops
 from manager.api.services import Services
 from manager.control.loop import Loop
+from manager.deployments.compose_rules import ComposeRules
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.reconcile_state import node_is_down
 from manager.orchestrator.task_reaper import Reaper
@@ -63,7 +64,7 @@ class ClusterWorld(AgentsWorld):
 
     def _loops(self) -> list[Loop]:
         return [
-            *leader_loops.service_loops(self.ids, Scheduler()),
+            *leader_loops.service_loops(self.ids, Scheduler(stacks=ComposeRules())),
             ConstraintEnforcer(),
             Reaper(),
         ]

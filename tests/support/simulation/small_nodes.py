@@ -23,6 +23,7 @@ from common.model.task import Task, TaskState
 from common.protocol.node_resources import ResourceReport, TaskMemory
 from common.reason_codes import NODE_MEMORY, Cause, Reason
 from manager.api.services import Services
+from manager.deployments.compose_rules import ComposeRules
 from manager.dry_run.planner import DryRunPlan, Planner
 from manager.leader_loops import service_loops
 from manager.orchestrator.task_reaper import Reaper
@@ -72,7 +73,7 @@ class SmallNodes:
 
     def new_leader(self) -> None:
         self.reports = ResourceReports()
-        loops = service_loops(self._ids, Scheduler(self.reports))
+        loops = service_loops(self._ids, Scheduler(self.reports, stacks=ComposeRules()))
         self.loops = Loops(self.store, *loops, Reaper())
 
     async def create(self, name: str, image: str, **settings: Any) -> None:

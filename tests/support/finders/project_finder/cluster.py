@@ -30,6 +30,7 @@ from common.model.service import Service
 from common.version import VERSION
 from manager import leader_loops
 from manager.control.loop import Loop
+from manager.deployments.compose_rules import ComposeRules
 from manager.deployments.deployer import Deployer
 from manager.deployments.garbage_collector import GarbageCollector
 from manager.dispatcher import status_updates
@@ -111,7 +112,7 @@ class Cluster:
         engine = EngineDescription(engine_version=VERSION)
         await self._reports.connect(self.node.machine, replace(node.description, engine=engine))
         self._loops: list[Loop] = [
-            *leader_loops.service_loops(ids, Scheduler()),
+            *leader_loops.service_loops(ids, Scheduler(stacks=ComposeRules())),
             Deployer(manager.api.deployments, manager.leader_components.routes),
             VolumeHomeReconciler(),
             VolumeOwnerReconciler(),

@@ -27,6 +27,7 @@ from manager.api.api import Api
 from manager.backups.jobs.backup_jobs import BackupJobs
 from manager.backups.restore.coordinator import RestoreCoordinator
 from manager.control.loop import Loop
+from manager.deployments.compose_rules import ComposeRules
 from manager.deployments.deployer import Deployer
 from manager.dispatcher import node_status, status_updates
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
@@ -134,7 +135,7 @@ class Cluster:
         )
         self.returns = VolumeReverts(store=store, moves=self.moves, ids=ids)
         loops: list[Loop] = [
-            *leader_loops.service_loops(ids, Scheduler()),
+            *leader_loops.service_loops(ids, Scheduler(stacks=ComposeRules())),
             Deployer(
                 self.api.deployments, RouteChecks(store, clock, RouteMonitor(store, clock, ""))
             ),

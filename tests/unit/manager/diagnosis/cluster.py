@@ -17,6 +17,7 @@ from common.model.base import Object
 from common.model.node import Node, NodeState
 from common.model.task import Task, TaskState, TaskStatus
 from manager.allocator.allocator import Allocator
+from manager.deployments.compose_rules import ComposeRules
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.cron_jobs import CronJobs
 from manager.orchestrator.orchestrator import Orchestrator
@@ -50,7 +51,7 @@ class Cluster:
             ConstraintEnforcer(),
             VolumeHomeReconciler(),
             Allocator(),
-            Scheduler(),
+            Scheduler(stacks=ComposeRules()),
         )
         self._loops = Loops(self.store, CronJobs(), *loops)
         nodes = (build.node(f"m{number}", index=number) for number in (1, 2, 3))

@@ -13,10 +13,10 @@ from common.model.network import Network
 from common.model.service import AnonymousVolume, RouteMaintenance, ServiceBaseline
 from common.model.stack import Stack
 from common.model.task import Task
+from manager.deployments.health_rule import choose_health_rule
 from manager.orchestrator.kept_volumes import with_anonymous_volumes
 from manager.orchestrator.lasting_hostname import name_task
 from manager.routes import baselines, maintenance
-from manager.scheduler.health_rule import choose_health_rule
 from manager.specs import update_order
 from tests.unit.manager.inspection.project import POSTGRES, decision_calls
 

@@ -16,6 +16,7 @@ from common.model.service import Service
 from common.model.task import Task
 from manager.allocator.allocator import Allocator
 from manager.api.services import Services
+from manager.deployments.compose_rules import ComposeRules
 from manager.orchestrator.reconcile_state import node_is_drained
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store, View
@@ -136,7 +137,11 @@ async def full_world() -> AsyncIterator[World]:
     store = memory_store(delay_s=0.005)
     world = World(store)
     world.agents.full = True
-    world.leader = Leader(store, IdGenerator(random.Random(2)), lambda: [Allocator(), Scheduler()])
+    world.leader = Leader(
+        store,
+        IdGenerator(random.Random(2)),
+        lambda: [Allocator(), Scheduler(stacks=ComposeRules())],
+    )
     nodes = (build.node(f"n{i}", index=i) for i in (1, 2, 3))
     await world.put(build.cluster(), *nodes)
     agents = asyncio.get_running_loop().create_task(world.agents.run())

@@ -17,6 +17,7 @@ from manager.allocator.allocator import Allocator
 from manager.control import chunked_iteration
 from manager.control.chunked_iteration import exhaust_iterator
 from manager.control.loop import Loop
+from manager.deployments.compose_rules import ComposeRules
 from manager.dispatcher.requests.task_stats import TaskUsageCache
 from manager.dispatcher.store_watcher import replay_stored_objects
 from manager.orchestrator import orchestrator as loop
@@ -86,7 +87,7 @@ LOOPS: list[Callable[[], Loop]] = [
     ConstraintEnforcer,
     Reaper,
     Allocator,
-    Scheduler,
+    lambda: Scheduler(stacks=ComposeRules()),
     lambda: Autoscaler(TaskUsageCache(lambda node_id, message: False, LoopClock().now)),
 ]
 

@@ -21,6 +21,7 @@ from manager.allocator.allocator import Allocator
 from manager.api import cluster as cluster_api
 from manager.api.rebalance import RebalanceApi
 from manager.control.loop import Loop
+from manager.deployments.compose_rules import ComposeRules
 from manager.orchestrator.rebalance import Rebalancer, is_movable
 from manager.scheduler.scheduler import Scheduler
 from tests.support import build
@@ -36,7 +37,7 @@ async def world() -> AsyncIterator[World]:
     """Start a cluster with three nodes, of which n3 is drained, and the loop that moves tasks."""
 
     def others() -> list[Loop]:
-        scheduler = Scheduler()
+        scheduler = Scheduler(stacks=ComposeRules())
         return [Allocator(), scheduler, Rebalancer(lambda: scheduler.nodes)]
 
     store = memory_store(delay_s=0.005)

@@ -12,6 +12,7 @@ from common.model.base import Object
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
+from manager.deployments.compose_rules import ComposeRules
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Tx
 from tests.support import build
@@ -24,10 +25,10 @@ class World:
 
     def __init__(self) -> None:
         self.store = memory_store()
-        self.loops = Loops(self.store, Scheduler())
+        self.loops = Loops(self.store, Scheduler(stacks=ComposeRules()))
 
     def new_leader(self) -> None:
-        self.loops = Loops(self.store, Scheduler())
+        self.loops = Loops(self.store, Scheduler(stacks=ComposeRules()))
 
     async def put(self, *objects: Object) -> None:
         await self.store.update(lambda tx: [tx.put(object) for object in objects])

@@ -12,6 +12,7 @@ from common.model.service import Service, UpdateConfig
 from common.model.task import ContainerSpec, Placement
 from manager.allocator.allocator import Allocator
 from manager.backups.restore.request import RestoreRequest
+from manager.deployments.compose_rules import ComposeRules
 from manager.scheduler.scheduler import Scheduler
 from tests.support.fakes.fake_agents import Leader
 from tests.unit.manager.backups.jobs.job_cluster import HOURLY, backup_template
@@ -31,7 +32,7 @@ from tests.unit.manager.volume_operations.scenarios import (
 
 async def test_a_renamed_global_database_waits_until_the_old_one_has_stopped(disks: Disks) -> None:
     def loops():  # as on a real leader, tasks get their nodes before they are stored
-        scheduler = Scheduler()
+        scheduler = Scheduler(stacks=ComposeRules())
         return [scheduler, Allocator(scheduler.place_new_tasks)]
 
     await disks.world.leader.kill()
