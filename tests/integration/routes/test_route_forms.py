@@ -15,7 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.crypto.der import from_pem
-from common.model import routes
+from common.model import proxy_network
 from common.model.base import Object
 from common.model.route_label import normalize_host
 from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
@@ -91,7 +91,7 @@ def port() -> Iterator[int]:
 def proxy(haproxy: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalProxy]:
     with tempfile.TemporaryDirectory() as directory:  # a socket's path must be short
         made = LocalProxy(Path(directory), haproxy)
-        monkeypatch.setattr(routes, "PORTS", made.ports)
+        monkeypatch.setattr(proxy_network, "PORTS", made.ports)
         try:
             made.put(*STORED)
             yield made

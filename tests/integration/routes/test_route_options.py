@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from common.crypto.der import from_pem
 from common.crypto.server_certificate import STAND_IN
-from common.model import routes
+from common.model import proxy_network, routes
 from common.model.certificates import ACCOUNT_ID, PROBE_PATH, AcmeAccount, Certificate
 from common.model.secret import Secret, SecretSpec
 from common.model.service import Service
@@ -183,7 +183,7 @@ def test_the_leader_tries_each_kind_of_route(
     wide = routed("wide", {"": f"*.a.test:{port}"})
     dead = routed("dead", {"": f"b.test:{free_port()}", "password": "login"})
     proxy.put(ACCOUNT, password("one", "a:b"), wide, dead)
-    monkeypatch.setattr(routes, "PORTS", proxy.ports)
+    monkeypatch.setattr(proxy_network, "PORTS", proxy.ports)
     assert (answer(wide), answer(dead), answer(dead, "a:b")) == ("http", "http", routes.NO_TASK)
     with pytest.raises(OSError, match="no certificate yet"):
         answer(dead, secure=True)
@@ -197,7 +197,7 @@ def test_the_leader_tries_each_kind_of_route(
         monkeypatch.setattr(http_probe, "RESPONSE_S", 0.2)
         monkeypatch.setattr(status, "PROXY_S", 1.0)
         assert answer(hung) == routes.NO_RESPONSE
-        monkeypatch.setattr(routes, "PORTS", (at, at))
+        monkeypatch.setattr(proxy_network, "PORTS", (at, at))
         assert asyncio.run(status.proxy_hangs("127.0.0.1"))
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from common.model import routes
+from common.model import proxy_network, routes
 from common.model.base import Object
 from common.model.certificates import ACCOUNT_ID, PROBE_PATH, AcmeAccount
 from common.model.secret import Secret, SecretSpec
@@ -191,7 +191,7 @@ def test_each_client_has_its_own_limit(proxy: LocalProxy, port: int) -> None:
 def test_the_leaders_check_passes_restrictions(
     proxy: LocalProxy, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(routes, "PORTS", proxy.ports)
+    monkeypatch.setattr(proxy_network, "PORTS", proxy.ports)
     web = routed("web", {"": f"a.test:{port}", "allow": "192.0.2.1", "rate_limit": "1/h"})
     proxy.put(web)
     assert [leaders_check(web).status for _ in range(3)] == [200] * 3
@@ -273,7 +273,7 @@ def test_each_restriction_holds_during_a_maintenance_and_an_update(
         assert proxy.get("a.test/old.css", visitor("192.0.2.1") | password).body == b"127.0.0.2"
     assert proxy.get("a.test", password | {routes.MAINTENANCE_HEADER: "key"}).status == 403
     assert proxy.get(f"a.test{PROBE_PATH}").body.decode() == ACCOUNT.probe_answer
-    monkeypatch.setattr(routes, "PORTS", proxy.ports)
+    monkeypatch.setattr(proxy_network, "PORTS", proxy.ports)
     assert leaders_check(web, login, closed).status == 200
 
 
@@ -366,7 +366,7 @@ def test_requests_and_checks_speak_the_protocol_of_the_task(
     for _ in range(2):
         assert proxy.get("a.test", method="POST").body.startswith(expected)
         proxy.put(anew=True)
-    monkeypatch.setattr(routes, "PORTS", proxy.ports)
+    monkeypatch.setattr(proxy_network, "PORTS", proxy.ports)
     assert leaders_check(web).status == 200
     kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
     monkeypatch.setattr(http_status_check, "_socket", lambda _: socket.socket(type=kind))
@@ -383,7 +383,7 @@ def test_a_grpc_port_works_beside_an_http_port(
     proxy.put(web)
     assert proxy.get("a.test").seen["port"] == port
     assert proxy.get("a.test/pkg.Service/Call", method="POST").body.startswith(b"2.0")
-    monkeypatch.setattr(routes, "PORTS", proxy.ports)
+    monkeypatch.setattr(proxy_network, "PORTS", proxy.ports)
     assert [leaders_check(web, number=number).status for number in (0, 1)] == [200, 200]
     kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
     monkeypatch.setattr(http_status_check, "_socket", lambda _: socket.socket(type=kind))

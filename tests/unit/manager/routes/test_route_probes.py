@@ -8,7 +8,7 @@ import socket
 import pytest
 import uvloop
 
-from common.model import routes
+from common.model import proxy_network
 from manager.routes.status import RouteStatus, _ask
 
 ROUTE = RouteStatus(
@@ -29,7 +29,7 @@ def test_a_probe_that_is_given_up_logs_no_error(
         with contextlib.ExitStack() as sockets:
             server = sockets.enter_context(socket.create_server(("127.0.0.1", 0)))
             server.setblocking(False)
-            monkeypatch.setattr(routes, "PORTS", (0, server.getsockname()[1]))
+            monkeypatch.setattr(proxy_network, "PORTS", (0, server.getsockname()[1]))
             probe = asyncio.get_running_loop().create_task(_ask("127.0.0.1", ROUTE, secure=True))
             peer = None
             for _ in range(steps):
