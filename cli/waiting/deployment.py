@@ -320,8 +320,8 @@ def deployment_error(
     if deployment["State"] == "failed" and not deployment["RolledBackBy"]:
         lines += describe_service_states(deployment)
         is_back = is_automatic or _has_rolled_itself_back(deployment)
-        if not is_back and _has_ever_succeeded(client, stack):
-            lines.append(f"To go back, run: shoal stack rollback {stack}")
+        if not is_back:
+            lines += _way_back(client, stack)
         lines.append("For what to do, run: shoal why")
     return ServicesNotReady("\n".join(map(fmt.replace_control_chars, lines)), VerdictState.FAILED)
 
@@ -354,13 +354,21 @@ def _has_rolled_itself_back(deployment: Deployment) -> bool:
     return bool(updated) and all(service.get("IsRolledBack") for service in updated)
 
 
-def _has_ever_succeeded(client: Client, stack: str) -> bool:
+def _way_back(client: Client, stack: str) -> list[str]:
+    """Return the line with the rollback that `shoal why` advises, if there is one."""
     with contextlib.suppress(
         CliError, OSError, MalformedResponse
     ):  # must not hide the deployment's error
-        deployments = fetch_history(client, stack)["Deployments"]
-        return any(deployment["State"] == "succeeded" for deployment in deployments)
-    return False
+        history = fetch_history(client, stack)
+        advised = history.get("AdvisedRollbackTo")
+        if advised and advised != history["RollbackTo"]:
+            return [
+                f"Deployment {history['RollbackTo']} has failed after its release, too.",
+                f"To go back, run: shoal stack rollback --to {advised} {stack}",
+            ]
+        if any(deployment["State"] == "succeeded" for deployment in history["Deployments"]):
+            return [f"To go back, run: shoal stack rollback {stack}"]
+    return []
 
 
 def describe_service_states(deployment: Deployment) -> list[str]:

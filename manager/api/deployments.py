@@ -92,6 +92,7 @@ class DeploymentHistory(Model, frozen=True, kw_only=True):
     takes_project_files: bool = False
     checks_losses: bool = False
     release: str = ""  # as which the cluster works
+    advised_rollback_to: int = 0  # an earlier one, if `rollback_to` has failed after its release
     without_images: tuple[int, ...] = ()  # only on request: no node has their built images
 
 
@@ -142,10 +143,12 @@ class Deployments:
 
         def read() -> DeploymentHistory:
             back = history.last_successful(found)
+            advised = history.last_unsuspected(found)
             return DeploymentHistory(
                 deployments=tuple(describe_deployment(view, one, now) for one in found),
                 changes=tuple(contents.drift_since(whole, found[0])) if found else (),
                 rollback_to=back.number if back is not None else 0,
+                advised_rollback_to=advised.number if advised is not None else 0,
                 enabled=True,
                 takes_project_files=True,
                 checks_losses=True,

@@ -341,7 +341,8 @@ async def test_a_rollback_skips_a_release_that_failed_later_only_when_it_is_told
     for number, digest in enumerate(digests):
         await site.deploy(f"1@{digest}", Program(ends_s=30 if number else FOREVER))
         await asyncio.sleep(200)
-    assert (await site.cluster.deployments.history("s")).rollback_to == 2
+    kept = await site.cluster.deployments.history("s")
+    assert (kept.rollback_to, kept.advised_rollback_to) == (2, 1)
     assert history.old_release_images(site.cluster.store.view(), digests) == []
     [problem] = site.problems()
     assert problem.remedy == (

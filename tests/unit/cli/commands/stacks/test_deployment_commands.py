@@ -42,12 +42,13 @@ def deploy(tmp_path, monkeypatch):
     clock = SimpleNamespace(monotonic=itertools.count().__next__)
     monkeypatch.setattr("cli.waiting.deployment.time", clock)
 
-    def run(*answers, earlier="succeeded", flags=(), objects=None, parts=(PART,)):
+    def run(*answers, earlier="succeeded", flags=(), objects=None, parts=(PART,), history=None):
         left, posted = list(answers), []
 
         def call(_, method, path, body=None, query=None, **__):
             if (method, path) == ("GET", PATH):
-                return {"TakesProjectFiles": True, "Deployments": [deployment(earlier, 3)]}
+                kept = {"TakesProjectFiles": True, "Deployments": [deployment(earlier, 3)]}
+                return kept | (history or {})
             if not path.startswith(PATH):
                 return (objects or {}).get(path, [])
             if query and query.get("dryRun"):
@@ -118,6 +119,13 @@ def test_warnings_that_only_the_tasks_have_shown_are_printed_at_the_end(deploy):
 def test_a_rollback_is_advised_only_if_a_deployment_has_succeeded(deploy, earlier):
     said, _ = deploy(deployment("running"), deployment("failed"), earlier=earlier)
     assert ("shoal stack rollback s" in str(said.exception)) == (earlier == "succeeded")
+
+
+@pytest.mark.parametrize(("advised", "flags"), [(3, ""), (2, "--to 2 ")])
+def test_the_advised_rollback_skips_a_release_that_has_failed_later(deploy, advised, flags):
+    history = {"RollbackTo": 3, "AdvisedRollbackTo": advised}
+    said, _ = deploy(deployment("running"), deployment("failed"), history=history)
+    assert f"To go back, run: shoal stack rollback {flags}s\n" in str(said.exception)
 
 
 def with_web(state, number=4, **fields):
