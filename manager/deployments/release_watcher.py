@@ -64,16 +64,8 @@ class ReleaseWatcher:
         for release in history.list_deployments(tx, stack)[:1]:
             if release.failed_at is not None:
                 self._clear_if_well(tx, release, now)
-            elif release.verdict is VerdictState.READY:  # a mark would overwrite a doubt
-                self._mark_if_failing(tx, release, now)
-
-    def _mark_if_failing(self, tx: Tx, release: Deployment, now: dt.datetime) -> None:
-        failure = late_failures.find_failure(tx, release, now)
-        if failure is None:
-            return
-        failed = replace(_with_status(release, failure.step, _BLAMED), state=FAILED, failed_at=now)
-        tx.put(replace(failed, error=failure.text, failed_task=failure.task.id))
-        self._stacks.add(release.stack)  # to find out when the mark ends
+            elif _mark_if_failing(tx, release, now):
+                self._stacks.add(stack)  # to find out when the mark ends
 
     def _clear_if_well(self, tx: Tx, release: Deployment, now: dt.datetime) -> None:
         step = _blamed_step(release)
@@ -87,10 +79,23 @@ class ReleaseWatcher:
         self._stacks.add(release.stack)  # another service may be failing
 
 
+def _mark_if_failing(tx: Tx, release: Deployment, now: dt.datetime) -> bool:
+    if release.verdict is not VerdictState.READY:  # a mark would overwrite a doubt
+        return False
+    failure = late_failures.find_failure(tx, release, now)
+    if failure is None:
+        return False
+    failed = replace(_with_status(release, failure.step, _BLAMED), state=FAILED, failed_at=now)
+    tx.put(replace(failed, error=failure.text, failed_task=failure.task.id))
+    return True
+
+
 def settle_blame(tx: Tx, release: Deployment, now: dt.datetime) -> None:
-    """Take back the mark of a release that runs well when the next one ends its watch."""
+    """Judge a release for the last time, when the next one ends its watch."""
     step = _blamed_step(release)
-    if step is not None and runs_well_again(tx, release, now):
+    if step is None:
+        _mark_if_failing(tx, release, now)
+    elif runs_well_again(tx, release, now):
         _clear(tx, release, step, now)
 
 

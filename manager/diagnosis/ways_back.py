@@ -12,6 +12,7 @@ from common.model.extension_labels import STACK
 from common.model.remedy import Remedy, command
 from common.model.service import Revision, Service, ServiceSpec
 from common.model.task import Task, TaskSpec, TaskState
+from common.readiness_verdict import VerdictState
 from manager.deployments import history
 from manager.history.incidents import FAILURES
 from manager.specs import revisions
@@ -63,7 +64,7 @@ def of_finished_update(view: View, service: Service, ended: Task) -> list[Remedy
     if comparable_task_spec(before.task_template) == present or ended.created_at < revision.at:
         return []
     first = min((ended.updated_at, *(one.start for one in _failures(view, service, revision))))
-    if first - revision.at > WATCH or _is_deployed(view, service, revision):
+    if first - revision.at > WATCH or _deployments_of(view, service, revision):
         return []
     outages = outside_causes.outages_of_needed(view, service)
     if any(outside_causes.explains(outage, ended.updated_at) for outage in outages):
@@ -96,11 +97,14 @@ def _is_broken(
     view: View, service: Service, revision: Revision, spec: ServiceSpec, until: dt.datetime
 ) -> bool:
     """Whether `revision` failed from its start to its end, or briefly ran what fails now."""
+    releases = _deployments_of(view, service, revision)
+    if any(release.verdict is VerdictState.READY for release in releases):
+        return False  # its watch has weighed these failures, and their causes
     for failure in _failures(view, service, revision):
         is_early = failure.start < min(until, revision.at + WATCH)
         if is_early and until - (failure.end or until) < _STEADY:
             return True
-    if until - revision.at >= _STEADY or _is_deployed(view, service, revision):
+    if until - revision.at >= _STEADY or releases:
         return False
     failed = (
         task
@@ -119,13 +123,14 @@ def _failures(view: View, service: Service, revision: Revision) -> list[Incident
     return [one for one in incidents if one.kind in FAILURES and one.start >= revision.at]
 
 
-def _is_deployed(view: View, service: Service, revision: Revision) -> bool:
+def _deployments_of(view: View, service: Service, revision: Revision) -> list[Deployment]:
     stack = service.spec.labels.get(STACK)
-    return any(
-        (step.service_id, step.revision) == (service.id, revision.number)
+    return [
+        release
         for release in (history.list_deployments(view, stack) if stack else ())
         for step in release.steps
-    )
+        if (step.service_id, step.revision) == (service.id, revision.number)
+    ]
 
 
 def _has_made_update(release: Deployment, service: Service) -> bool:

@@ -35,6 +35,22 @@ def find(service: Service, tasks: Sequence[Task], now: dt.datetime) -> CrashLoop
     return None
 
 
+def has_outlived_crashes(service: Service, tasks: Sequence[Task], at: dt.datetime) -> bool:
+    """Say whether each slot's last task had, by `at`, run twice as long as its crashed ones."""
+    for slot in TaskPlan(tasks).slots().values():
+        recent = slot.tasks[-CRASHES:]
+        lives = (
+            after.created_at - _start(task)
+            for task, after in pairwise(recent)
+            if has_crashed(service, task)
+        )
+        longest = max(lives, default=dt.timedelta())
+        if has_crashed(service, recent[-1]) or at <= _start(recent[-1]) + 2 * longest:
+            return False
+    # Without the crashed tasks, which later ones push out of the history, nothing can be said.
+    return any(has_crashed(service, task) for task in tasks)
+
+
 def repeated_crash(service: Service, tasks: Sequence[Task], count: int) -> Task | None:
     """Return the last crash of a slot whose last `count` tasks have crashed, whatever runs now."""
     for slot in TaskPlan(tasks).slots().values():

@@ -4,9 +4,11 @@ import datetime as dt
 from typing import NamedTuple
 
 from common.model.deployment import Deployment, DeploymentStep
+from common.model.service import Service
 from common.model.task import Task
 from manager.orchestrator import task_watch
 from manager.routes.traffic_history import STEP, TrafficHistory, TrafficSample, jump_share
+from manager.specs import revisions
 from manager.store.view import View
 from manager.verdicts import crash_loops, outside_causes, progress
 from manager.verdicts.outside_causes import Trouble
@@ -70,6 +72,8 @@ def blame_end(
 ) -> dt.datetime | None:
     """Return when the failure of `step` stops counting; None unless something changes first."""
     current = progress.evaluate_deploy_step(view, step, now, has_ended=True)
+    if current.state is progress.ProgressState.OVERTAKEN:
+        return now if _had_recovered(view, step) else None
     if current.service is None or release.failed_at is None:
         return None
     # The leader often learns of a cause, such as a silent node, later than of its effects.
@@ -77,6 +81,19 @@ def blame_end(
     if any(trouble.start <= release.failed_at < trouble.end for trouble in troubles):
         return now
     return _recovery_time(view, current)
+
+
+def _had_recovered(view: View, step: DeploymentStep) -> bool:
+    """Whether the crashes of `step` were over when somebody changed its service."""
+    service = view.get(Service, step.service_id)
+    if service is None:
+        return False
+    changed_at = revisions.since_last_change(service)[0].at
+    tasks = view.find(Task, service_id=service.id)
+    deployed = [task for task in tasks if task.created_at < changed_at]
+    earlier = [revision for revision, _ in revisions.history(service) if revision.at < changed_at]
+    is_first_change = all(revision.number <= step.revision for revision in earlier)
+    return is_first_change and crash_loops.has_outlived_crashes(service, deployed, changed_at)
 
 
 def _recovery_time(view: View, current: progress.ServiceProgress) -> dt.datetime | None:

@@ -28,6 +28,7 @@ from common.protocol.usage_history import RouteTraffic
 from common.reason_codes import Reason
 from manager.alerts.notifications import ErrorTracker, format_message
 from manager.deployments import history
+from manager.deployments.release_watcher import ReleaseWatcher
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.crash_problems import crash_problems
 from manager.diagnosis.deployment_problems import deployment_problems, release_error_problems
@@ -719,6 +720,32 @@ async def test_a_revision_that_crashed_until_its_end_is_skipped(site):
     await update_by_hand(site, 3)
     await asyncio.sleep(20)
     assert advised_rollbacks(site) == {"shoal service rollback --to 1 s_jobs"}
+
+
+@pytest.mark.parametrize(("times", "state"), [(3, "succeeded"), (FOREVER, "failed")])
+async def test_an_update_by_hand_does_not_bring_back_the_blame_for_past_crashes(site, times, state):
+    await site.deploy(1)
+    await site.deploy(2, Program(ends_s=20, times=times), other=2)
+    await asyncio.sleep(130)
+    now = LoopClock().now()
+    await record(site, IncidentKind.TASK_FAILED, "s_jobs", now - dt.timedelta(seconds=110), now)
+    assert site.states()[0] == "failed"
+    site.programs["jobs:3"] = Program(ends_s=1)
+    await update_by_hand(site, 3)
+    await asyncio.sleep(20)
+    flags = "--to 1 " if state == "failed" else ""
+    assert site.states()[0] == state
+    assert advised_rollbacks(site) == {f"shoal service rollback {flags}s_jobs"}
+
+
+async def test_the_next_release_marks_one_that_the_watcher_has_yet_to_see(site, monkeypatch):
+    monkeypatch.setattr(ReleaseWatcher, "on_event", lambda *_: None)
+    await site.deploy(1)
+    await site.deploy(2, Program(ends_s=20))
+    await asyncio.sleep(100)
+    assert site.states() == ["succeeded", "succeeded"]
+    await site.deploy(3)
+    assert site.states() == ["succeeded", "failed", "succeeded"]
 
 
 @pytest.mark.parametrize(("ends_s", "is_blamed"), [(100, True), (700, False)])
