@@ -17,6 +17,7 @@ from common.protocol.problem import Problem
 from common.protocol.shortages import Growth
 from common.reason_codes import Reason
 from common.volumes.service_kind import classify_service
+from manager.diagnosis import ways_back
 from manager.diagnosis.advice import (
     NAMES_MAX,
     REASONS_MAX,
@@ -121,6 +122,8 @@ def _limit_problems(
         ways.insert(0, _set_limit("raise its limit", service, raised))
     elif node is not None:
         ways.append(_more_memory(node) + ", and then raise the limit")
+    if service.update_status is not None and service.update_status.state == "paused":
+        ways = [*ways_back.of_update(view, service), *ways]  # no limit is sure to be enough
     problem = Problem.for_service(
         service,
         f"ran out of memory at its limit of {format_memory(limit)}",
@@ -363,6 +366,7 @@ def _as_symptom(problem: Problem, cause: Problem) -> Problem:
     ways = split_alternatives(Remedy(problem.remedy_parts))
     certain = [way for way in ways if not any(part.is_guess for part in way.parts)]
     first_way = split_alternatives(Remedy(cause.remedy_parts))[0]
+    certain = [way for way in certain if way.parts != first_way.parts]
     return replace(
         problem,
         reasons=(f"probably because {cause.name} {cause.text}", *problem.reasons),

@@ -6,7 +6,7 @@ Drains that wait for a group are explained here, too.
 from collections.abc import Iterator, Sequence
 
 from common.model.node import Node
-from common.model.remedy import Words
+from common.model.remedy import Words, command
 from common.model.service import Service
 from common.model.task import Task
 from common.protocol.problem import Problem
@@ -21,6 +21,7 @@ from manager.queries import group_majority
 from manager.queries.nodes import hostname_or_id
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.view import View
+from manager.verdicts import outside_causes
 
 
 def explain_paused_update(
@@ -44,10 +45,20 @@ def explain_paused_update(
         reasons += tuple(text for text in found.reasons if not text.startswith(quoted))
         ways = found.ways
     again = "if the cause is gone, try again: " + service_update_command(service, "--force")
+    if failed and (absent := _absent_dependency(view, service)):
+        # The earlier spec would fail without it, too.
+        way = f"fix {absent} first; see: " + command("why", absent)
+        return Advice((*reasons, f"{absent} has no running task"), (way, *ways))
     back = ways_back.of_update(view, service)
     if any(task.status.is_up for task in new) and not failed:
         return Advice(reasons, (*ways, again, *back))
     return Advice(reasons, (*ways, *back, again))  # nothing shows that another try would work
+
+
+def _absent_dependency(view: View, service: Service) -> str:
+    outages = outside_causes.outages_of_needed(view, service)
+    absent = (view.get(Service, outage.subject) for outage in outages if outage.end is None)
+    return min((needed.spec.name for needed in absent if needed), default="")
 
 
 def explain_stuck_update(

@@ -58,7 +58,9 @@ def of_finished_update(view: View, service: Service, ended: Task) -> list[Remedy
     status, before, revision = service.update_status, service.previous_spec, service.revision
     if before is None or revision is None or revision.cause != "update":
         return []
-    if status is None or status.state != "completed" or ended.status.state is not TaskState.FAILED:
+    # A service that had no running task gets its new spec without an update.
+    is_finished = status is None or status.state == "completed"
+    if not is_finished or ended.status.state is not TaskState.FAILED:
         return []
     present = comparable_task_spec(service.spec.task_template)
     if comparable_task_spec(before.task_template) == present or ended.created_at < revision.at:

@@ -33,6 +33,7 @@ from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.crash_problems import crash_problems
 from manager.diagnosis.deployment_problems import deployment_problems, release_error_problems
 from manager.diagnosis.service_problems import service_problems
+from manager.diagnosis.shortage_problems import shortage_problems
 from manager.dispatcher import status_updates
 from manager.routes.listing import all_routes
 from manager.routes.readings import read_routes
@@ -768,3 +769,46 @@ async def test_crashes_are_over_when_the_database_is_back(site, back_s, is_over)
     end = back_s and LoopClock().now() - dt.timedelta(seconds=back_s)
     await record(site, IncidentKind.NO_TASK, "s_db", start, end)
     assert (service_findings(site) == []) == is_over
+
+
+@pytest.mark.parametrize("is_back", [False, True])
+async def test_no_rollback_is_advised_while_the_database_is_away(site, is_back):
+    await site.deploy(1, labels={DEPENDS_ON: "s_db"})
+    site.programs["jobs:2"] = Program(ends_s=1)
+    await update_by_hand(site, 2)
+    await asyncio.sleep(20)
+    now = LoopClock().now()
+    await record(site, IncidentKind.NO_TASK, "s_db", now, now if is_back else None)
+    assert bool(advised_rollbacks(site)) == is_back
+    assert service_findings(site)[0].remedy.startswith("fix s_db first") != is_back
+
+
+async def test_an_update_by_hand_that_found_no_task_to_replace_is_told_to_go_back(site):
+    await site.deploy(1)
+    site.programs["jobs:2"] = Program(ends_s=1)
+    for spec in (site.stack(1, replicas=0), site.stack(2)):
+        await asyncio.sleep(20)
+        jobs = site.cluster.api.services.get("s_jobs")
+        changed = replace(spec.services[0], labels=jobs.spec.labels)
+        await site.cluster.api.services.update(jobs.id, jobs.version.index, changed)
+    await asyncio.sleep(60)
+    assert site.cluster.api.services.get("s_jobs").update_status is None
+    assert advised_rollbacks(site) == {"shoal service rollback s_jobs"}
+
+
+async def test_a_release_that_is_killed_at_its_limit_is_first_told_to_go_back(site):
+    limits = ResourceRequirements(limits=Resources(memory_bytes=16 << 20))
+    await site.deploy(1)
+    await site.deploy(2, Program(ends_s=1), resources=limits)
+    jobs = site.cluster.api.services.get("s_jobs")
+    now = LoopClock().now()
+    victim = Consumer(name="s_jobs", service_id=jobs.id, task_id=site.cluster.tasks("jobs")[0].id)
+    kill = Shortage(kind=ShortageKind.TASK_MEMORY, at=now, victim=victim)
+    incident = Incident(id="n1.1", kind=IncidentKind.SHORTAGE, start=now, end=now)
+    await site.cluster.put(replace(incident, subject=jobs.id, shortage=kill))
+    [problem] = shortage_problems(ClusterSnapshot(site.cluster.store.view(), now))
+    commands = [part.text for part in problem.remedy_parts if part.command]
+    assert commands[:2] == [
+        "shoal stack rollback s",
+        "shoal service update --limit-memory 32M s_jobs",
+    ]
