@@ -33,7 +33,7 @@ def crash_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
             continue
         tasks = view.find(Task, service_id=id)
         if loop := crash_loops.find(service, tasks, now):
-            if _has_lost_its_cause(view, service, loop):
+            if outside_causes.has_lost_its_cause(view, service, loop):
                 continue
             advice = explain_task_exit(view, service, loop.tasks, loop.tasks[-2])
         elif crashes := _loop_of_deleted_tasks(
@@ -47,14 +47,6 @@ def crash_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         problem = Problem.for_service(service, text, advice.remedy, advice.reasons, tried=tried)
         crashed = (task.node_id for task in tasks if task.status.state is TaskState.FAILED)
         yield replace(problem, nodes=tuple(sorted(set(crashed) - {""})))
-
-
-def _has_lost_its_cause(view: View, service: Service, loop: crash_loops.CrashLoop) -> bool:
-    """Whether the last crash came while a needed service was away, and all of those are back."""
-    outages = outside_causes.outages_of_needed(view, service)
-    crashed_at = loop.tasks[-1].created_at
-    are_over = all(outage.end is not None for outage in outages)
-    return are_over and any(outside_causes.explains(outage, crashed_at) for outage in outages)
 
 
 def _loop_of_deleted_tasks(

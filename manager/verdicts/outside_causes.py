@@ -14,6 +14,7 @@ from common.reason_codes import Reason
 from common.volumes.service_kind import classify_service
 from manager.orchestrator import dependencies, task_watch
 from manager.store.view import View
+from manager.verdicts.crash_loops import CrashLoop
 
 AFTERMATH = dt.timedelta(seconds=30)  # a database recovers, and programs notice lost connections
 _CHECK_DELAY = dt.timedelta(seconds=90)  # Docker's default: three checks, 30 seconds apart
@@ -54,6 +55,14 @@ def explains(outage: Incident, crashed_at: dt.datetime) -> bool:
     """Whether a crash falls into `outage`, of which the leader may have learnt later."""
     has_begun = outage.start - AFTERMATH <= crashed_at
     return has_begun and (outage.end is None or crashed_at <= outage.end + AFTERMATH)
+
+
+def has_lost_its_cause(view: View, service: Service, loop: CrashLoop) -> bool:
+    """Whether the last crash came while a needed service was away, and all of those are back."""
+    outages = outages_of_needed(view, service)
+    crashed_at = loop.tasks[-1].created_at
+    are_over = all(outage.end is not None for outage in outages)
+    return are_over and any(explains(outage, crashed_at) for outage in outages)
 
 
 def evidence_start(troubles: list[Trouble], since: dt.datetime, at: dt.datetime) -> dt.datetime:

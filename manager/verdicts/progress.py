@@ -44,7 +44,7 @@ from manager.specs import defaults, extensions, revisions
 from manager.specs.long_running_services import must_keep_running
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.view import View
-from manager.verdicts import crash_loops, successors, timeouts
+from manager.verdicts import crash_loops, outside_causes, successors, timeouts
 from manager.volume_rules import homes
 
 _CRASH_WATCH = dt.timedelta(seconds=30)  # a slower crash loop is not waited out
@@ -262,6 +262,8 @@ def evaluate_service(
     """
     everything = view.find(Task, service_id=service.id)
     loop = crash_loops.find(service, everything, now) if now is not None else None
+    if loop is not None and outside_causes.has_lost_its_cause(view, service, loop):
+        loop = None
     if since is not None:
         last = {slot_key(task): task.id for task in everything}
         everything = [

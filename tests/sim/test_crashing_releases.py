@@ -40,7 +40,7 @@ from manager.routes.readings import read_routes
 from manager.routes.traffic_history import STEP
 from manager.verdicts import outside_causes
 from manager.verdicts.late_failures import WATCH
-from manager.verdicts.progress import evaluate_deploy_step
+from manager.verdicts.progress import evaluate_deploy_step, evaluate_service
 from tests.sim.deployment_cluster import cluster
 from tests.support import build
 from tests.support.fakes.fake_agents import image_of, until
@@ -769,6 +769,9 @@ async def test_crashes_are_over_when_the_database_is_back(site, back_s, is_over)
     end = back_s and LoopClock().now() - dt.timedelta(seconds=back_s)
     await record(site, IncidentKind.NO_TASK, "s_db", start, end)
     assert (service_findings(site) == []) == is_over
+    jobs = site.cluster.api.services.get("s_jobs")
+    waited = evaluate_service(site.cluster.store.view(), jobs, LoopClock().now())
+    assert (waited.verdict == "ready") == is_over
 
 
 @pytest.mark.parametrize("is_back", [False, True])
