@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Callable
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -34,6 +35,10 @@ from common.release_versions import is_compatible, release_in_engine_version
 
 if TYPE_CHECKING:
     from cli.client.api_types import ListedNode, Node
+
+T = TypeVar("T")
+
+_ATTEMPTS = 10  # of a change; each failed one means that another has succeeded
 
 
 @click.group(
@@ -129,24 +134,28 @@ def update(
     ref: str,
 ) -> None:
     """Change a node's availability, role or labels."""
-    found = _find(client, ref)
-    spec = found["Spec"]
-    labels = spec.setdefault("Labels", {})
-    for name in label_rm:
-        if labels.pop(name, None) is None:
-            raise CliError(f"node {ref} has no label {name}")
     added = flag_types.parse_key_values(label_add, "--label-add")
-    labels |= added
     for slip in find_label_typos(added):
         meant = shlex.join(["shoal", "node", "update", *slip.fix_flags, ref])
         click.echo(f"Warning: {slip.text}. To correct it: {meant}", err=True)
-    spec |= {"Availability": availability} if availability else {}
-    spec |= {"Role": role} if role else {}
-    if dry_run:
-        _show_plan(client, found, spec, dry_run)
-        return
-    _apply(client, found, spec, drains=availability == "drain")
-    click.echo(ref)
+
+    def change(found: Node) -> None:
+        spec = found["Spec"]
+        labels = spec.setdefault("Labels", {})
+        for name in label_rm:
+            if labels.pop(name, None) is None:
+                raise CliError(f"node {ref} has no label {name}")
+        labels |= added
+        spec |= {"Availability": availability} if availability else {}
+        spec |= {"Role": role} if role else {}
+        if dry_run:
+            _show_plan(client, found, spec, dry_run)
+        else:
+            _apply(client, found, spec, drains=availability == "drain")
+
+    _with_newest(client, _find(client, ref), change)
+    if not dry_run:
+        click.echo(ref)
 
 
 @node.command()
@@ -169,11 +178,11 @@ def drain(client: Client, wait: bool, timeout: int | None, dry_run: str | None, 
     Volumes stay on NODE. Warnings name the services that will wait for them, or start without them.
     """
     found = _find(client, ref)
-    spec = found["Spec"] | {"Availability": "drain"}
+    drained = {"Availability": "drain"}
     if dry_run:
-        _show_plan(client, found, spec, dry_run)
+        _show_plan(client, found, found["Spec"] | drained, dry_run)
         return
-    waiting = _apply(client, found, spec, drains=True)
+    waiting = _change(client, found, drained, drains=True)
     click.echo(ref)
     if wait:
         timeout_s = None if timeout is None else timeout / 1e9
@@ -186,12 +195,11 @@ def drain(client: Client, wait: bool, timeout: int | None, dry_run: str | None, 
 def activate(client: Client, nodes: tuple[str, ...]) -> None:
     """Allow tasks on nodes again, for example after a drain."""
 
-    def activate_one(ref: str) -> None:
-        found = _find(client, ref)
+    def activate_one(found: Node) -> None:
         spec = found["Spec"] | {"Availability": "active"}
         client.post(f"/nodes/{found['ID']}/update", spec, version=found["Version"]["Index"])
 
-    for_each_ref(nodes, activate_one)
+    for_each_ref(nodes, lambda ref: _with_newest(client, _find(client, ref), activate_one))
 
 
 @node.command()
@@ -201,7 +209,7 @@ def promote(client: Client, nodes: tuple[str, ...]) -> None:
     """Turn workers into managers."""
     for_each_ref(
         nodes,
-        lambda ref: _change(client, ref, {"Role": "manager"}),
+        lambda ref: _change(client, _find(client, ref), {"Role": "manager"}),
         say="Node {ref} promoted to a manager in the swarm.",
     )
 
@@ -218,7 +226,7 @@ def demote(client: Client, nodes: tuple[str, ...]) -> None:
         # Ask first, because the daemon that answers may be the one that is demoted.
         listed = client.get("/nodes")
         leaving = _find(client, ref)
-        _apply(client, leaving, leaving["Spec"] | {"Role": "worker"})
+        _change(client, leaving, {"Role": "worker"})
         others = [item for item in listed if item["ID"] != leaving["ID"]]
         remaining = sum(item["Spec"].get("Role") == "manager" for item in others)
 
@@ -295,10 +303,25 @@ def _show_plan(client: Client, found: Node, spec: dict[str, Any], output: str) -
     show_remaining_volumes(volumes, name)
 
 
-def _change(client: Client, ref: str, fields: dict[str, str]) -> None:
-    """Change these `fields` of the node's spec."""
-    found = _find(client, ref)
-    _apply(client, found, found["Spec"] | fields)
+def _with_newest(client: Client, found: Node, change: Callable[[Node], T]) -> T:
+    """Call `change` with the node, and again if somebody else has changed it meanwhile."""
+    for _ in range(_ATTEMPTS - 1):
+        try:
+            return change(found)
+        except ApiError as error:
+            if error.reason is not Reason.OUT_OF_SEQUENCE:
+                raise
+        found = _find(client, found["ID"])
+    return change(found)
+
+
+def _change(
+    client: Client, found: Node, fields: dict[str, str], *, drains: bool = False
+) -> set[str]:
+    """Change these `fields` of the node's spec. Return the services that will wait."""
+    return _with_newest(
+        client, found, lambda node: _apply(client, node, node["Spec"] | fields, drains=drains)
+    )
 
 
 def _apply(client: Client, found: Node, spec: dict[str, Any], *, drains: bool = False) -> set[str]:
