@@ -216,6 +216,8 @@ class DeploymentStarted(TypedDict):
 
 
 class DeploymentHistory(TypedDict):
+    RollbackTo: int
+    AdvisedRollbackTo: NotRequired[int]
     Deployments: list[Deployment]
     Changes: list[StackObjectChange]
     TakesProjectFiles: NotRequired[bool]

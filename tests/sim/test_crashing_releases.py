@@ -802,10 +802,14 @@ async def test_an_update_by_hand_that_found_no_task_to_replace_is_told_to_go_bac
 async def test_a_release_that_is_killed_at_its_limit_is_first_told_to_go_back(site):
     limits = ResourceRequirements(limits=Resources(memory_bytes=16 << 20))
     await site.deploy(1)
-    await site.deploy(2, Program(ends_s=1), resources=limits)
+    stack = site.stack(2, Program(ends_s=1))
+    spec, db = stack.services
+    limited = replace(spec, task_template=replace(spec.task_template, resources=limits))
+    await site.cluster.deploy(replace(stack, services=(limited, db)))
     jobs = site.cluster.api.services.get("s_jobs")
     now = LoopClock().now()
-    victim = Consumer(name="s_jobs", service_id=jobs.id, task_id=site.cluster.tasks("jobs")[0].id)
+    killed = site.cluster.store.view().find(Task, service_id=jobs.id)[-1]
+    victim = Consumer(name="s_jobs", service_id=jobs.id, task_id=killed.id)
     kill = Shortage(kind=ShortageKind.TASK_MEMORY, at=now, victim=victim)
     incident = Incident(id="n1.1", kind=IncidentKind.SHORTAGE, start=now, end=now)
     await site.cluster.put(replace(incident, subject=jobs.id, shortage=kill))
