@@ -86,8 +86,8 @@ settings = combine_options(
         type=click.Choice(["home", "anywhere"]),
         help=(
             "What a task does if the node with its local volumes cannot take it. home: it waits; "
-            "anywhere: it starts on another node, without its files (default: home; in clusters "
-            "from before release 0.3.0, anywhere)."
+            "anywhere: it starts on another node, without its files (default for a new cluster: "
+            "home)."
         ),
     ),
     click.option(
