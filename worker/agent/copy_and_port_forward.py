@@ -174,7 +174,7 @@ async def _upload(
 
 
 def _is_project_copy(container: "Container", point: "MountPoint") -> bool:
-    """Whether `point` mounts a copy that `project_mounts.py` has made for this task alone."""
+    """Whether `point` mounts a copy that `worker/projects` has made for this task alone."""
     return point.type == "bind" and Path(point.source).parent.name == container.task_id
 
 
