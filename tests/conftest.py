@@ -1,10 +1,12 @@
 """Settings for all tests."""
 
 import gc
+from collections.abc import Generator
 
 import pytest
 
 from common.host.memory_tuning import YOUNG_MAX, freeze_gc
+from tests.support.missing_programs import fail_if_program_is_missing
 
 # Show the values of a failed assertion also in the helper modules beside the tests.
 pytest.register_assert_rewrite(
@@ -19,3 +21,17 @@ def pytest_configure() -> None:
 def pytest_collection_finish() -> None:
     """Keep the garbage collector from searching modules and collected tests again and again."""
     freeze_gc()
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    fail_if_program_is_missing(report)
+    return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    report = yield
+    fail_if_program_is_missing(report)
+    return report

@@ -1,7 +1,5 @@
 """Lets the compatibility tests use the clusters of the integration tests."""
 
-import os
-
 import pytest
 
 from tests.integration.conftest import cluster, lab_allowed
@@ -24,7 +22,5 @@ def program(request: pytest.FixtureRequest, debian: str) -> str:
 
 def _program(path: str | None) -> str:
     if path is None:
-        if os.environ.get("CI"):
-            pytest.fail("CI must have the docker command: make packages")
         pytest.skip("the docker command is not installed")
     return path

@@ -10,7 +10,7 @@ from lab.api import wait_until
 from lab.cluster import Cluster
 from tests.support.lab.docker_cli import CLIENTS, Docker
 
-pytestmark = [pytest.mark.root, pytest.mark.skipif(not CLIENTS, reason="needs the docker command")]
+pytestmark = [pytest.mark.root, pytest.mark.skipif(not CLIENTS, reason="docker is missing")]
 
 _STACK = """
 version: "3.8"

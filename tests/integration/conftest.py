@@ -20,6 +20,7 @@ from lab.machine import Machine
 from tests.support.fakes.fake_node import RUNTIME
 from tests.support.lab.haproxy_versions import install_on_machines
 from tests.support.lab.hidden_files import hide_from_machines
+from tests.support.missing_programs import is_ci
 
 _LOOP_CTL_ADD = 0x4C80  # from the kernel's header linux/loop.h
 
@@ -129,7 +130,7 @@ def missing_requirement() -> str:
 @pytest.fixture(scope="session")
 def lab_allowed() -> None:
     reason = missing_requirement()
-    if reason and os.environ.get("CI"):
+    if reason and is_ci():
         pytest.fail(f"CI must run these tests: {reason}")
     if reason:
         pytest.skip(reason)

@@ -17,7 +17,7 @@ from tests.support import manual, registry
 pytestmark = [
     pytest.mark.root,
     pytest.mark.timeout(600),
-    pytest.mark.skipif(not registry.BINARY, reason="needs docker-registry"),
+    pytest.mark.skipif(not registry.BINARY, reason="docker-registry is missing"),
 ]
 
 SETTINGS = {"node_generic_resources": ["gpu=GPU-1"], "service_rights": ["devices", "privileged"]}

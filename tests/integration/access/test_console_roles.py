@@ -23,7 +23,9 @@ pytestmark = [
     pytest.mark.root,
     pytest.mark.timeout(400),
     pytest.mark.skipif(CHROMIUM is None, reason="Debian's chromium is missing"),
-    pytest.mark.skipif(not (PAGE / "index.html").exists(), reason="not built: make console"),
+    pytest.mark.skipif(
+        not (PAGE / "index.html").exists(), reason="the console is missing: make console"
+    ),
 ]
 WAIT_MS = 60_000
 SHOAL = [sys.executable, "-m", "cli.main"]

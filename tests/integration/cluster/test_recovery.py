@@ -135,7 +135,7 @@ def all_answer(story: Scenario, machine: Machine, count: int) -> bool:
     return len(answers.answers) == count and not answers.failures
 
 
-@pytest.mark.skipif(shutil.which("docker") is None, reason="needs the docker command line")
+@pytest.mark.skipif(shutil.which("docker") is None, reason="docker is missing")
 def test_managers_can_be_demoted_and_removed_with_docker_commands(cluster: Cluster) -> None:
     """Changes that would lose the quorum are refused.
 
@@ -214,7 +214,7 @@ def unreachable(machine: Machine) -> set[str]:
     }
 
 
-@pytest.mark.skipif(shutil.which("docker") is None, reason="needs the docker command line")
+@pytest.mark.skipif(shutil.which("docker") is None, reason="docker is missing")
 def test_the_last_of_three_machines_can_force_a_new_cluster(cluster: Cluster) -> None:
     """The containers of the last machine continue to run.
 

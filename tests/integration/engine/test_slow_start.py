@@ -10,7 +10,10 @@ import pytest
 from common.model.container import ContainerCreate, HostConfig
 from tests.support.fakes.fake_node import engine_node
 
-pytestmark = [pytest.mark.root, pytest.mark.skipif(not shutil.which("runc"), reason="no runc")]
+pytestmark = [
+    pytest.mark.root,
+    pytest.mark.skipif(not shutil.which("runc"), reason="runc is missing"),
+]
 
 
 async def test_a_start_that_does_not_end_is_broken_off_and_can_be_repeated(

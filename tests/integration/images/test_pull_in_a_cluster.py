@@ -23,9 +23,7 @@ from worker.images.store import manifest as manifests
 pytestmark = [
     pytest.mark.root,
     pytest.mark.timeout(120),
-    pytest.mark.skipif(
-        registries.BINARY is None, reason="needs docker-registry: apt-get install docker-registry"
-    ),
+    pytest.mark.skipif(registries.BINARY is None, reason="docker-registry is missing"),
 ]
 PORT = 5000
 

@@ -21,9 +21,7 @@ from worker.images.store.history import CommitInfo
 
 pytestmark = [
     pytest.mark.root,
-    pytest.mark.skipif(
-        registries.BINARY is None, reason="needs docker-registry: apt-get install docker-registry"
-    ),
+    pytest.mark.skipif(registries.BINARY is None, reason="docker-registry is missing"),
 ]
 Event = tuple[str, str, str, dict[str, str]]
 GOOD = RegistryAuth(username=registries.USER, password=registries.PASSWORD)

@@ -17,9 +17,7 @@ from worker.images.store import manifest as manifests
 
 pytestmark = [
     pytest.mark.root,
-    pytest.mark.skipif(
-        registries.BINARY is None, reason="needs docker-registry: apt-get install docker-registry"
-    ),
+    pytest.mark.skipif(registries.BINARY is None, reason="docker-registry is missing"),
 ]
 BASE = layer({"bin/sh": b"shell", "data": os.urandom(300_000)})
 

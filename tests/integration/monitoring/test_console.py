@@ -20,7 +20,9 @@ CHROMIUM = shutil.which("chromium")
 pytestmark = [
     pytest.mark.root,
     pytest.mark.skipif(CHROMIUM is None, reason="Debian's chromium is missing"),
-    pytest.mark.skipif(not (PAGE / "index.html").exists(), reason="not built: make console"),
+    pytest.mark.skipif(
+        not (PAGE / "index.html").exists(), reason="the console is missing: make console"
+    ),
 ]
 WAIT_MS = 30_000
 HOSTILE = "<img src=x onerror=document.title='hit'>"

@@ -111,7 +111,9 @@ def test_users_see_the_certificate_but_no_key(cluster):
 
 
 @pytest.mark.skipif(not shutil.which("chromium"), reason="Debian's chromium is missing")
-@pytest.mark.skipif(not (PAGE / "index.html").exists(), reason="not built: make console")
+@pytest.mark.skipif(
+    not (PAGE / "index.html").exists(), reason="the console is missing: make console"
+)
 def test_the_console_shows_the_route_with_its_traffic_and_certificate(cluster):
     playwright = pytest.importorskip("playwright.sync_api", reason="playwright is missing")
     command = [sys.executable, "-m", "cli.main", "-H", cluster.machines[0].host, "console"]

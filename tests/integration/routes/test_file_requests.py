@@ -24,7 +24,7 @@ from tests.support import build
 from tests.support.local_proxy import PROGRAM, LocalProxy, echo_server, routed
 from tests.support.ports import free_port
 
-pytestmark = pytest.mark.skipif(not PROGRAM, reason="needs haproxy")
+pytestmark = pytest.mark.skipif(not PROGRAM, reason="haproxy is missing")
 
 PAGE = b"<!doctype html><title>app</title>"
 DEAD = 19  # nothing listens at this task's address

@@ -19,7 +19,7 @@ from tests.support.local_proxy import PROGRAM, LocalProxy, echo_server, routed
 from tests.support.ports import free_port
 from worker.proxy.maintenance_rules import DEFAULT_PAGE
 
-pytestmark = pytest.mark.skipif(PROGRAM is None, reason="needs haproxy")
+pytestmark = pytest.mark.skipif(PROGRAM is None, reason="haproxy is missing")
 
 ODD = "\ufeff<p>100% %[src] %ci ${HTTP} \\n \"' # ; <<\r\n\n\tÜber 🐟\x01".encode()
 

@@ -32,7 +32,7 @@ from tests.support.local_proxy import PROGRAM, LocalProxy, echo_server, routed
 from tests.support.ports import free_port
 from worker.proxy.haproxy_state import SPARE_MIN, SPECIAL
 
-pytestmark = pytest.mark.skipif(not PROGRAM, reason="needs haproxy")
+pytestmark = pytest.mark.skipif(not PROGRAM, reason="haproxy is missing")
 
 ACCOUNT = AcmeAccount(id=ACCOUNT_ID, directory="https://acme.invalid", thumbprint="print")
 PEM = certificate("*.a.test", "a.test")

@@ -36,7 +36,7 @@ from worker.engine.logs.container_logs import LogLine, LogQuery
 from worker.proxy import http_status_check
 from worker.proxy.log_filter import drop_reload_messages
 
-pytestmark = pytest.mark.skipif(not PROGRAM, reason="needs haproxy")
+pytestmark = pytest.mark.skipif(not PROGRAM, reason="haproxy is missing")
 
 ACCOUNT = AcmeAccount(id=ACCOUNT_ID, directory="https://acme.invalid", thumbprint="print")
 PEM = certificate("*.a.test", "a.test")

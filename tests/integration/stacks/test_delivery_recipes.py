@@ -26,8 +26,8 @@ from tests.support.registry import TestImage, layer
 pytestmark = [
     pytest.mark.root,
     pytest.mark.timeout(400),
-    pytest.mark.skipif(not registries.BINARY, reason="needs docker-registry"),
-    pytest.mark.skipif(not shutil.which("git"), reason="needs git"),
+    pytest.mark.skipif(not registries.BINARY, reason="docker-registry is missing"),
+    pytest.mark.skipif(not shutil.which("git"), reason="git is missing"),
 ]
 SETTINGS = {"insecure_registries": ["192.168.0.0/16"]}
 EXAMPLES = ROOT / "examples"

@@ -204,7 +204,7 @@ def test_the_shop(cluster: Cluster, pebble: Pebble, tmp_path) -> None:
 
 
 @pytest.mark.skipif(
-    not GITEA.exists(), reason="needs Gitea: tests/support/install/gitea.sh, with micromamba"
+    not GITEA.exists(), reason="Gitea is missing: tests/support/install/gitea.sh, with micromamba"
 )
 def test_gitea(cluster: Cluster, pebble: Pebble, tmp_path) -> None:
     cluster.load(gitea_image())

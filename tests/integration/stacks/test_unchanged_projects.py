@@ -29,7 +29,7 @@ from tests.support.paths import ROOT
 pytestmark = [
     pytest.mark.root,
     pytest.mark.timeout(1200),
-    pytest.mark.skipif(not GITEA.exists(), reason="needs Gitea: run `make conda-programs`"),
+    pytest.mark.skipif(not GITEA.exists(), reason="Gitea is missing: run `make conda-programs`"),
 ]
 
 HOST = "forge.test"

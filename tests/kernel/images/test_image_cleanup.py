@@ -28,7 +28,7 @@ from worker.pressure.shortage_log import ShortageLog
 
 pytestmark = [
     pytest.mark.root,
-    pytest.mark.skipif(registry.BINARY is None, reason="needs docker-registry"),
+    pytest.mark.skipif(registry.BINARY is None, reason="docker-registry is missing"),
 ]
 # with these rules, the disk always counts as full: every disk has more than 1 % in use
 ALWAYS = ImageCleanupConfig(disk_percent=1, until_percent=1)

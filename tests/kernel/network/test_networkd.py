@@ -47,7 +47,7 @@ async def networkd(node: Node) -> AsyncIterator[asyncio.StreamReader]:
     await process.communicate()
 
 
-@pytest.mark.skipif(not PROGRAM.exists(), reason="needs systemd-networkd")
+@pytest.mark.skipif(not PROGRAM.exists(), reason="systemd-networkd is missing")
 async def test_published_ports_answer_after_systemd_networkd_has_started(make_lab: MakeLab) -> None:
     lab = await make_lab(2)
     await lab.join()

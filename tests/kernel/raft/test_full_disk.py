@@ -29,7 +29,7 @@ def small_disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]
         command = ["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(at)]
     else:
         if shutil.which("mkfs.ext4") is None:
-            pytest.skip("ext4 needs e2fsprogs")
+            pytest.skip("e2fsprogs is missing")
         image = tmp_path / "image"
         image.write_bytes(b"")
         os.truncate(image, 2 << 20)

@@ -90,7 +90,7 @@ class BackupNode:
 @contextlib.asynccontextmanager
 async def backup_node(base: Path) -> AsyncIterator[BackupNode]:
     if not restic.find_binary():
-        pytest.skip("needs restic")
+        pytest.skip("restic is missing")
     async with engine_node(base) as node:
         layers = base / "empty", base / "empty-top"
         for directory in (*layers, base / "repository"):

@@ -90,7 +90,7 @@ def s3_server(
     """Run MinIO with TLS and a private CA."""
     program = shutil.which("minio") or shutil.which("minio", path=Path(sys.executable).parent)
     if program is None:
-        pytest.skip("needs minio: run `make conda-programs`")
+        pytest.skip("minio is missing: run `make conda-programs`")
     host, port = _place(directory, switch)
     tls = Authority().issue(directory / "tls", "s3", host)
     (tls / "cert.pem").rename(tls / "public.crt")

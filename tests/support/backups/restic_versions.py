@@ -13,7 +13,7 @@ NEWEST = ROOT / ".venv/newest-restic"
 def each_restic(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     if request.param == "installed":
         return
-    if not NEWEST.is_dir():
+    if not (NEWEST / "restic").exists():
         pytest.skip("the newest restic is not installed: tests/support/install/newest_restic.sh")
     monkeypatch.setattr(restic, "PATH", f"{NEWEST}:{restic.PATH}")
     monkeypatch.setattr(restic_container, "_SYSTEM", (*restic_container._SYSTEM, str(NEWEST)))

@@ -2,10 +2,11 @@
 # Installs docker-buildx, with which newer docker commands build images. Without it, the tests of these
 # builds are skipped. Debian 12 has no such package, but the one of Debian 13 works there, too.
 set -euo pipefail
+source "$(dirname "$0")/common.sh"
 
 [ -e /usr/libexec/docker/cli-plugins/docker-buildx ] && exit 0
 if [ "$(id -u)" -ne 0 ] || ! command -v apt-get >/dev/null 2>&1; then
-    exit 0
+    give_up docker-buildx "only root on Debian can install it"
 fi
 export DEBIAN_FRONTEND=noninteractive
 echo "Installing docker-buildx …"
@@ -22,4 +23,4 @@ from_newer() {
 }
 apt-get install -y -qq --no-install-recommends docker-buildx >"$directory/log" 2>&1 ||
     from_newer >"$directory/log" 2>&1 ||
-    echo "Cannot install docker-buildx: $(tail -n 1 "$directory/log")"
+    give_up docker-buildx "$(tail -n 1 "$directory/log")"

@@ -7,7 +7,7 @@ import pytest
 
 from lab import stand_ins
 
-pytestmark = pytest.mark.skipif(shutil.which("busybox") is None, reason="needs busybox-static")
+pytestmark = pytest.mark.skipif(shutil.which("busybox") is None, reason="busybox-static is missing")
 
 
 def test_an_archive_is_built_again_only_if_a_file_has_changed(tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ def test_the_package_asks_for_what_node_add_checks_and_has_no_upper_limit() -> N
     assert " | ".join(f"python{python}" for python in PYTHONS) in control["Recommends"]
 
 
-@pytest.mark.skipif(not shutil.which("perl"), reason="needrestart's settings are in Perl")
+@pytest.mark.skipif(not shutil.which("perl"), reason="perl is missing")
 @pytest.mark.parametrize(
     ("service", "restarts"),
     [("shoald.service", "0"), ("docker.service", "0"), ("my-shoald.service", "1")],

@@ -17,7 +17,7 @@ from worker.network.model import Attachment, SandboxSpec
 
 pytestmark = [
     pytest.mark.root,
-    pytest.mark.skipif(not shutil.which("firewalld"), reason="needs firewalld"),
+    pytest.mark.skipif(not shutil.which("firewalld"), reason="firewalld is missing"),
 ]
 
 NAME, PLACE = "org.fedoraproject.FirewallD1", "/org/fedoraproject/FirewallD1"
