@@ -374,3 +374,7 @@ bench-small: packages setup ## let machines with 1 GB run out of memory and disk
 .PHONY: bench-consensus
 bench-consensus: setup ## measure the Raft log and the store, compared with etcd if it is installed
 	@$(BIN)/python -m bench.consensus $(if $(shell command -v etcd),--peer etcd)
+
+.PHONY: bench-regression
+bench-regression: packages setup ## fail if the core needs over 1.15 times the CPU time of the last release; also RELEASE=0.5.0, ARGS='scale --turns 5' (root)
+	@$(BIN)/python -m bench.regression $(if $(RELEASE),--release '$(RELEASE)') $(ARGS)

@@ -1,0 +1,231 @@
+"""Compares today's CPU time with that of a release: `python -m bench.regression [PART]...`.
+
+    scale     some cases of `bench.scale`
+    store     `bench.store` with 10,000 services
+    main-job  starts, updates and lists tasks on three lab machines; needs root
+    release   deploys changed lines as `bench.release` does; needs root, haproxy and sshd
+
+Both versions take turns. `scale` and `store` call the inside of the code, so each version runs its
+own copy of them. The exit code is 1 if a median is more than 1.15 times that of the release.
+"""
+
+import argparse
+import compileall
+import contextlib
+import os
+import re
+import resource
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from bench.lab_service import NETWORK, LabService, cpu_time
+from bench.release import shoal_site
+from lab import release
+from lab.cluster import Cluster
+from lab.machine import Machine
+from lab.namespaces import LabError
+from lab.scenario import SERVICE, Scenario
+from tests.support.finders.arguments import release_code
+
+LIMIT = 1.15
+TURNS = 3
+SCALE_CASES = {
+    "100,000 tasks of one service": "a.create",
+    "10,000 services": "b.create --quick",
+    "10,000 tasks with a constraint": "f.create --quick",
+    "update of 10,000 tasks": "i.100",
+}
+STORE = """
+import asyncio, time
+from bench import store
+
+store.ROUNDS = 10_000  # so that filling the store is the smaller part
+began = time.process_time()
+asyncio.run(store.measure(10_000))
+print(time.process_time() - began)
+"""
+SHOAL = "from cli.start import main; main()"
+
+Figures = dict[str, float]  # what was measured -> seconds of CPU time
+
+
+class Comparison(NamedTuple):
+    """The medians of one figure."""
+
+    what: str
+    before: float
+    now: float
+
+    @property
+    def ratio(self) -> float:
+        return self.now / self.before
+
+    @property
+    def is_slower(self) -> bool:
+        return self.ratio > LIMIT
+
+
+def compare(before: Sequence[Figures], now: Sequence[Figures]) -> list[Comparison]:
+    """Compare the turns of both versions. Raises ValueError if a figure was not measured."""
+    turns = [*before, *now]
+    names = dict.fromkeys(name for turn in turns for name in turn)
+    if not (before and now and names):
+        raise ValueError("a version was not measured")
+    for name in names:
+        if any(turn.get(name, 0) <= 0 for turn in turns):
+            raise ValueError(f"a turn has no CPU time for {name!r}")
+
+    def median(name: str, side: Sequence[Figures]) -> float:
+        return statistics.median(turn[name] for turn in side)
+
+    return [Comparison(name, median(name, before), median(name, now)) for name in names]
+
+
+def in_turns(measure: Callable[[Path], Figures], old: Path, turns: int) -> list[Comparison]:
+    figures: dict[Path, list[Figures]] = {old: [], release.PRESENT: []}
+    order = list(figures)
+    for _ in range(turns):
+        for code in order:
+            figures[code].append(measure(code))
+        order.reverse()  # or a computer that gets busier would always favour the same version
+    return compare(figures[old], figures[release.PRESENT])
+
+
+def scale(code: Path) -> Figures:
+    figures = {}
+    for what, case in SCALE_CASES.items():
+        said = _python(code, "-m", "bench.scale", "--here", *case.split())
+        figures[what] = sum(map(float, re.findall(r"([\d.]+) s CPU", said)))
+    return figures
+
+
+def store(code: Path) -> Figures:
+    return {"writes, reads and watchers": float(_python(code, "-c", STORE))}
+
+
+def main_job(code: Path) -> Figures:
+    with _lab(code) as cluster:
+        cluster.up(3)
+        story, first = Scenario(cluster, lambda line: None), cluster.machines[0]
+        story.load_images()
+        first.api.post("/networks/create", {"Name": NETWORK, "Driver": "overlay"})
+        service = LabService(story, 30)
+        before = cpu_time(cluster.machines)
+        service.create()
+        service.update()
+        service.update()
+        daemons = cpu_time(cluster.machines) - before
+        before = _commands_cpu_time()
+        for command in ("node ls", "service ls", f"service ps {SERVICE}") * 3:
+            _python(code, "-c", SHOAL, "-H", first.host, *command.split())
+        commands = _commands_cpu_time() - before
+    return {"daemons: 30 tasks, two updates": daemons, "commands that list": commands}
+
+
+def small_release(code: Path) -> Figures:
+    with _lab(code) as cluster:
+        site = shoal_site(cluster, large=False)
+        site.shell.environment["PYTHONPATH"] = str(code)
+        site.deploy("first")
+        daemons, commands = cpu_time(cluster.machines), _commands_cpu_time()
+        for line in ("second", "third"):
+            site.deploy(line)
+        commands = _commands_cpu_time() - commands
+        daemons = cpu_time(cluster.machines) - daemons
+    return {"daemons: two changed lines": daemons, "stack deploy": commands}
+
+
+PARTS = {"scale": scale, "store": store, "main-job": main_job, "release": small_release}
+NEED_ROOT = ("main-job", "release")
+
+
+def _python(code: Path, *arguments: str) -> str:
+    """Run Python with the modules in `code`, and return its output."""
+    return subprocess.check_output([sys.executable, *arguments], cwd=code, text=True)
+
+
+def _commands_cpu_time() -> float:
+    """Return the CPU seconds of the child processes that have ended. Daemons are no children."""
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
+@contextlib.contextmanager
+def _lab(daemon_code: Path) -> Iterator[Cluster]:
+    class MachineWithCode(Machine):
+        def start_daemon(self, deadline_s: float = 30, *, code: Path | None = None) -> None:
+            super().start_daemon(deadline_s, code=daemon_code)
+
+    cluster = Cluster("bench-regression")
+    cluster.down()
+    cluster.machine_type = MachineWithCode
+    try:
+        yield cluster
+    finally:
+        cluster.down()
+
+
+def _code_with_benchmarks(version: str, directory: Path) -> Path:
+    """Raises LabError if git does not have `version`."""
+    code = release_code(version, directory)
+    git = ["git", "-C", str(release.PRESENT), "archive", release.COMMITS[version], "bench", "lab"]
+    subprocess.run(["tar", "-xC", code], input=subprocess.check_output(git), check=True)
+    # Both versions get compiled modules, or one would pay for compiling them at each start.
+    for package in code.iterdir():
+        for root in (code, release.PRESENT):
+            compileall.compile_dir(root / package.name, quiet=2)
+    return code
+
+
+def _arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        prog="bench.regression",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--release", default=release.LAST, help="or a commit; default: %(default)s")
+    parser.add_argument("parts", nargs="*", metavar="PART", help="default: all")
+    parser.add_argument(
+        "--turns", type=int, choices=range(1, 10), default=TURNS, metavar="1…9", help="default: 3"
+    )
+    args = parser.parse_args()
+    args.parts = args.parts or list(PARTS)
+    for part in args.parts:
+        if part not in PARTS:
+            parser.error(f"{part} is not one of {', '.join(PARTS)}")
+        if part in NEED_ROOT and os.geteuid():
+            parser.error(f"{part} makes namespaces: run it as root")
+    return args
+
+
+def main() -> None:
+    args = _arguments()
+    slower = []
+    with tempfile.TemporaryDirectory() as directory:
+        try:
+            old = _code_with_benchmarks(args.release, Path(directory))
+        except LabError as error:
+            sys.exit(str(error))
+        title = f"seconds of CPU time, median of {args.turns}"
+        print(f"{title:<44}{args.release[:10]:>10}{'now':>8}{'ratio':>8}", flush=True)
+        for part in args.parts:
+            for row in in_turns(PARTS[part], old, args.turns):
+                line = (
+                    f"{part:<10}{row.what:<34}{row.before:>10.2f}{row.now:>8.2f}{row.ratio:>8.2f}"
+                )
+                print(line + ("  slower" if row.is_slower else ""), flush=True)
+                if row.is_slower:
+                    slower.append(part)
+    print(f"load average {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
+    if slower:
+        parts = ", ".join(dict.fromkeys(slower))
+        sys.exit(f"more than {LIMIT} times the CPU time of {args.release}: {parts}")
+
+
+if __name__ == "__main__":
+    main()
