@@ -137,7 +137,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True):
 
 def shop() -> list[Path]:
     """Return the archives of all images of `examples/shop`. Raises LabError."""
-    return [cached(recipe(), cache_directory()) for recipe in (nginx, _python, postgres, redis)]
+    return [cached(recipe(), cache_directory()) for recipe in (nginx, python, postgres, redis)]
 
 
 def cache_directory() -> Path:
@@ -182,17 +182,19 @@ def nginx() -> Recipe:
     )
 
 
-def _python() -> Recipe:
-    python = _installed("usr/bin/python3", "python3").resolve()
-    library = Path("/usr/lib", python.name)
+def python() -> Recipe:
+    program = _installed("usr/bin/python3", "python3").resolve()
+    library = Path("/usr/lib", program.name)
     unused = ("config-", "test", "distutils", "ensurepip", "lib2to3", "pydoc_data")
     files = list(_files(one for one in library.iterdir() if not one.name.startswith(unused)))
     libpq = _installed("usr/lib/*/libpq.so.5", "postgresql")
     return Recipe(
         name="python:3.13",
-        programs=[python, libpq, *(file for file in files if file.suffix == ".so")],
+        programs=[program, libpq, *(file for file in files if file.suffix == ".so")],
         data=files,
-        written={f"usr/local/bin/{name}": File(link=str(python)) for name in ("python", "python3")},
+        written={
+            f"usr/local/bin/{name}": File(link=str(program)) for name in ("python", "python3")
+        },
         config={"Cmd": ["python3"]},
     )
 

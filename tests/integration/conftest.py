@@ -52,6 +52,7 @@ LONG = (
     "cluster/test_node_add.py",
     "integration/test_first_day.py",
     "integration/test_guides.py",
+    "integration/test_tutorial.py",
     "stacks/test_shared_variables.py",
     "stacks/test_stack_streams.py",
     "compat/test_access.py",

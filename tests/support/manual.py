@@ -8,10 +8,10 @@ from tests.support.paths import ROOT
 
 # test_first_day.py types the commands of first-day.md, on machines with sshd, and test_migrate.py
 # those of from-docker.md, on machines with dockerd. test_shared_variables.py types variables.md,
-# and test_database_upgrade.py stateful-services.md.
-_ELSEWHERE = ("first-day", "from-docker", "variables", "stateful-services")
+# test_database_upgrade.py stateful-services.md, and test_tutorial.py tutorial.md.
+_ELSEWHERE = ("first-day", "from-docker", "variables", "stateful-services", "tutorial")
 # These need packages from the internet, a spare machine or Trivy. Their commands are only parsed.
-_NOT_TYPED = ("tutorial", "how-deployments-work", "replace-a-machine", "lost-machine", "production")
+_NOT_TYPED = ("how-deployments-work", "replace-a-machine", "lost-machine", "production")
 _NOT_TYPED += ("staging",)  # tests/databases/test_staging_guide.py types it, with backups
 GUIDES = {path.stem: path for path in sorted(ROOT.glob("docs/guides/*.md"))}
 PAGES = {"README": ROOT / "README.md"} | {
@@ -114,6 +114,10 @@ def compose_files(page: Path) -> list[str]:
 
 def is_left_out(command: str) -> bool:
     return any(re.search(pattern, command) for pattern in LEFT_OUT)
+
+
+def typed(page: str) -> list[str]:
+    return [command for command in commands(page) if not is_left_out(command)]
 
 
 def on_lab(command: str) -> str:
