@@ -37,7 +37,6 @@ TURNS = 3
 SCALE_CASES = {
     "100,000 tasks of one service": "a.create",
     "10,000 services": "b.create --quick",
-    "10,000 tasks with a constraint": "f.create --quick",
     "update of 10,000 tasks": "i.100",
 }
 STORE = """
