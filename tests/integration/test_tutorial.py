@@ -42,9 +42,7 @@ def load_images(cluster):
 
 
 def with_short_waits(compose):
-    quick = "update_config: {monitor: 1ms}"
-    compose = compose.replace("    deploy:\n", f"    deploy:\n      {quick}\n")
-    compose = re.sub(r"(?m)^  (migrate|db):\n", rf"\g<0>    deploy: {{{quick}}}\n", compose)
+    compose = compose.replace("    deploy:\n", "    deploy:\n      update_config: {monitor: 1ms}\n")
     return compose.replace("    healthcheck:\n", "    healthcheck:\n      start_interval: 200ms\n")
 
 
