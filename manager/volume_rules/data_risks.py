@@ -215,7 +215,12 @@ def _newer_copy_problem(
     view: View, service: Service, volume: str, now: VolumeCopy, newer: VolumeCopy
 ) -> Problem:
     ways: list[Words] = [newer_copies.rescue_remedy(view, newer)]
-    ways.append("give them up: " + newer_copies.forget_command(view, newer, volume))
+    # A machine that does not come back takes the writes of the whole stack with it.
+    others = _newer_beside(view, service, volume, newer) if newer.state is CopyState.AWAY else []
+    give_up = (
+        "give them up, and those of the stack's other volumes: " if others else "give them up: "
+    )
+    ways.append(give_up + newer_copies.forget_command(view, newer, volume, *others))
     is_usable = not nodes.placement_blocker(view, newer.node_id, TaskSpec())
     if is_usable and can_be_home(view, volume, newer.node_id):
         go_back = set_home_commands(view, volume, newer.node_id)
@@ -229,6 +234,18 @@ def _newer_copy_problem(
         remedy=join_remedies(OR, ways),
         severity="warning",
     )
+
+
+def _newer_beside(view: View, service: Service, volume: str, newer: VolumeCopy) -> list[str]:
+    """Return the other volumes of the service's stack that have newer files on the same node."""
+    stack = consumers.service_stack(service.spec)
+    names = {
+        record.id
+        for member in (view.find(Service, stack=stack) if stack else ())
+        for record in records.list_for_service(view, member)
+        if any(copy.node_id == newer.node_id for copy in newer_copies.of_record(record))
+    }
+    return sorted(names - {volume})
 
 
 def _stale_copy_problem(

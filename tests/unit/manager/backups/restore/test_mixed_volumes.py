@@ -282,6 +282,17 @@ async def test_only_files_from_after_the_backup_are_newer(disks, nodes, seconds,
     assert ("volume uploads" in why(nodes)) == is_reported
 
 
+async def test_one_command_gives_up_the_newer_files_of_a_stack_and_of_no_other(disks, nodes):
+    for service, volume in (("a_web", "uploads"), ("a_db", "rows"), ("b_db", "others")):
+        await create(disks, service, volume)
+    await back_up(nodes)
+    await disks.node("n1", state=NodeState.DOWN)
+    await recover(nodes)
+    advised = set(re.findall(r"volume forget --from n1((?: [a-z]+)+)", why(nodes)))
+    of_the_node = " others rows uploads"
+    assert advised == {" uploads rows", " rows uploads", " others", of_the_node}
+
+
 async def create_database(disks, image, *mounts):
     container = ContainerSpec(image=image, mounts=mounts)
     service = await disks.world.create(
