@@ -122,8 +122,9 @@ def _limit_problems(
         ways.insert(0, _set_limit("raise its limit", service, raised))
     elif node is not None:
         ways.append(_more_memory(node) + ", and then raise the limit")
-    if service.update_status is not None and service.update_status.state == "paused":
-        ways = [*ways_back.of_update(view, service), *ways]  # no limit is sure to be enough
+    first_kill = min(incident.start for incident, _ in events)
+    # No limit is sure to be enough.
+    ways = [*ways_back.of_failed_change(view, service, first_kill), *ways]
     problem = Problem.for_service(
         service,
         f"ran out of memory at its limit of {format_memory(limit)}",

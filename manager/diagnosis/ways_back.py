@@ -53,6 +53,18 @@ def of_update(view: View, service: Service) -> list[Remedy]:
     return [_of_service(view, service)]
 
 
+def of_failed_change(view: View, service: Service, since: dt.datetime) -> list[Remedy]:
+    """Return the way back if a trouble that began at `since` has failed the service's change."""
+    if service.update_status is not None and service.update_status.state == "paused":
+        return of_update(view, service)
+    stack = service.spec.labels.get(STACK)
+    deployments = history.list_deployments(view, stack) if stack else []
+    if not deployments or not _has_made_update(deployments[0], service):
+        return []
+    failed_at = deployments[0].failed_at or deployments[0].finished_at
+    return of_stack(deployments) if failed_at is not None and since <= failed_at else []
+
+
 def of_finished_update(view: View, service: Service, ended: Task) -> list[Remedy]:
     """Return the way back from an update by hand whose tasks began to fail soon after its watch."""
     status, before, revision = service.update_status, service.previous_spec, service.revision

@@ -799,15 +799,23 @@ async def test_an_update_by_hand_that_found_no_task_to_replace_is_told_to_go_bac
     assert advised_rollbacks(site) == {"shoal service rollback s_jobs"}
 
 
-async def test_a_release_that_is_killed_at_its_limit_is_first_told_to_go_back(site):
+@pytest.mark.parametrize(
+    ("ends_s", "is_late", "goes_back"), [(1, False, True), (12, False, True), (12, True, False)]
+)
+async def test_a_release_that_is_killed_at_its_limit_is_first_told_to_go_back(
+    site, ends_s, is_late, goes_back
+):
+    """After 12 seconds, the update is complete, but the deployment still waits for the database."""
     limits = ResourceRequirements(limits=Resources(memory_bytes=16 << 20))
     await site.deploy(1)
-    stack = site.stack(2, Program(ends_s=1))
+    site.programs["db:2"] = Program(boots_s=20)
+    stack = site.stack(2, Program(ends_s=ends_s), other=2)
     spec, db = stack.services
     limited = replace(spec, task_template=replace(spec.task_template, resources=limits))
     await site.cluster.deploy(replace(stack, services=(limited, db)))
     jobs = site.cluster.api.services.get("s_jobs")
-    now = LoopClock().now()
+    await asyncio.sleep(is_late)
+    now = LoopClock().now() - dt.timedelta(seconds=0.5)
     killed = site.cluster.store.view().find(Task, service_id=jobs.id)[-1]
     victim = Consumer(name="s_jobs", service_id=jobs.id, task_id=killed.id)
     kill = Shortage(kind=ShortageKind.TASK_MEMORY, at=now, victim=victim)
@@ -815,7 +823,5 @@ async def test_a_release_that_is_killed_at_its_limit_is_first_told_to_go_back(si
     await site.cluster.put(replace(incident, subject=jobs.id, shortage=kill))
     [problem] = shortage_problems(ClusterSnapshot(site.cluster.store.view(), now))
     commands = [part.text for part in problem.remedy_parts if part.command]
-    assert commands[:2] == [
-        "shoal stack rollback s",
-        "shoal service update --limit-memory 32M s_jobs",
-    ]
+    back = ["shoal stack rollback s"] * goes_back
+    assert commands[:-1] == [*back, "shoal service update --limit-memory 32M s_jobs"]
