@@ -79,16 +79,22 @@ class Builder:
         return self._caches.names_in_use()
 
     async def build(
-        self, request: BuildRequest, chunks: AsyncIterator[bytes] | Path | None, report: Report
+        self,
+        request: BuildRequest,
+        chunks: AsyncIterator[bytes] | Path | None,
+        report: Report,
+        used: set[str] | None = None,
     ) -> str:
         """Build an image, and return its id.
 
         `chunks` is the build context as a tar or a directory; None if `request` says where it is.
-        `report` gets messages in Docker's format. To end the build, cancel this call.
+        `report` gets messages in Docker's format, and `used` the keys of the cache's entries that
+        the build uses. To end the build, cancel this call.
 
         Raises ShoalError. Most errors about the Dockerfile's syntax come before the first message.
         Raises ConnectionError if the client has closed the connection.
         """
+        used = set() if used is None else used
         async with contextlib.AsyncExitStack() as stack:
             stack.enter_context(_translate_file_errors())
             await stack.enter_async_context(self._images.incoming.pause_gc(pins=True))
@@ -123,7 +129,7 @@ class Builder:
                     dockerfile=dockerfile,
                     planned=frozenset(one.stage.number for one in todo.stages),
                     steps=_steps(dockerfile, todo),
-                    cache=await self._cache(wanted, built_in.created, report),
+                    cache=await self._cache(wanted, built_in.created, report, used),
                     caches=self._caches,
                     workspace=workspace,
                     context=context,
@@ -151,11 +157,18 @@ class Builder:
         return found
 
     async def _cache(
-        self, request: BuildRequest, created: dt.datetime | None, report: Report
+        self, request: BuildRequest, created: dt.datetime | None, report: Report, used: set[str]
     ) -> StepCache:
         sources = await self._sources(request, report)
-        tenant = request.user
-        return StepCache(self._images, self._clock, sources, request.fresh, created, tenant=tenant)
+        return StepCache(
+            self._images,
+            self._clock,
+            sources,
+            request.fresh,
+            created,
+            tenant=request.user,
+            used=used,
+        )
 
     def _remove(self, workspace: BuildTempDir) -> None:
         """Remove the files of a build in the background."""

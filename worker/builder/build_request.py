@@ -114,6 +114,7 @@ class BuildRequest(msgspec.Struct, frozen=True, kw_only=True):
     text: str | None = None
     ask: Ask | None = None
     remote: str = ""
+    service: str = ""  # the service of a stack for which the image is
     kept_as: str = ""  # the client sends only changes to the context with this name
     kept_version: str = ""
     names: tuple[Reference, ...] = ()

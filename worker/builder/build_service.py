@@ -7,6 +7,7 @@ import secrets
 import shutil
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
@@ -21,6 +22,7 @@ from common.disk.remove_tree import remove_tree
 from common.errors import ShoalError, Unavailable
 from worker.background_tasks import BackgroundTasks
 from worker.builder.context_cache import CachedContext, ContextCache, Key
+from worker.builder.last_builds import LastBuilds, build_name
 from worker.engine.engine import Engine
 from worker.engine.model.container import BUILD
 from worker.images.image_service import ImageService
@@ -36,7 +38,7 @@ if TYPE_CHECKING:
 REGULAR, MOUNT = "regular", "exec.cachemount"
 CONTEXT = "source.local"
 _SHRINK_S = 600.0
-_SHARE = 10  # the build cache may use 1/10 of the disk
+_SHARE = 10  # above 1/10 of the disk, the build cache keeps only what the last builds have used
 _REMEMBERED = 1000  # images of tenants, which share them right after the build
 _STEPS = 1000  # number of steps that the cache should have at most after a build
 
@@ -89,6 +91,7 @@ class BuildService:
         self._clock = clock
         self._running, self._mounts = directory / "running", directory / "mounts"
         self.contexts = ContextCache(self._running, clock)
+        self._last_builds = LastBuilds(directory / "last-builds.json")
         self._background = BackgroundTasks()
         self._under_way: set[asyncio.Task[str]] = set()
         self._builder: Builder | None = None
@@ -116,6 +119,7 @@ class BuildService:
                         error,
                     )
         await run_in_thread_shielded(self._clear)
+        await run_in_thread_shielded(self._last_builds.open)
 
     def _clear(self) -> None:
         remove_tree(self._running)
@@ -174,18 +178,23 @@ class BuildService:
                 room = await read_in_thread(disk_space.read_disk_space, directory)
                 await reserve.require(directory, "this build", likely=room.reserved_bytes)
 
-        async def build(builder: "Builder") -> str:
+        async def build(builder: "Builder", used: set[str]) -> str:
             if not request.kept_as or chunks is None:
-                return await builder.build(request, chunks, report)
+                return await builder.build(request, chunks, report, used)
             key = request.user, request.kept_as
             async with self.contexts.update(key, request.kept_version, chunks) as directory:
-                return await builder.build(request, directory, report)
+                used.add(directory.parent.name)
+                return await builder.build(request, directory, report, used)
 
+        self._last_builds.forget_removed(self._images.records())
         try:
-            return await reserve.run(build(self._builder), disks, "this build")
+            with self._last_builds.record(build_name(request)) as last:
+                last.image = await reserve.run(build(self._builder, last.keys), disks, "this build")
+            return last.image
         finally:
             try:
                 await self._images.build_cache.save()
+                await self._last_builds.save()
             except (Unavailable, OSError) as error:
                 log.warning(
                     "cannot save the build cache; the next build tries again, unless the daemon "
@@ -213,15 +222,17 @@ class BuildService:
                 await self._images.build_cache.remove(step)
 
     async def _shrink(self) -> None:
-        """Remove the least recently used steps from the build cache, until it has `_STEPS` steps.
+        """Remove steps from the build cache, until it has `_STEPS` steps.
 
         Steps whose result a container uses are kept.
 
-        Once in ten minutes at most, also reduce the cache to its share of the disk. This takes
-        longer, because it reads the sizes of all files in cache mounts.
+        Once in ten minutes at most, also reduce the cache to its share of the disk, but keep what
+        the last builds have used. This takes longer, because it reads the sizes of all files in
+        cache mounts.
         """
         steps, used = self._images.build_cache, self._engine.references.used_images()
         unused = [step for step in steps if step.record.id not in used]
+        unused.sort(key=partial(_worth, self._keys_of_last_builds()))
         for step in unused[: max(len(steps) - _STEPS, 0)]:
             await steps.remove(step)
         now = self._clock.now().timestamp()
@@ -229,7 +240,14 @@ class BuildService:
             return
         self._shrunk = now
         total = (await read_in_thread(shutil.disk_usage, self._running)).total
-        await self.prune_cache(lambda _: True, keep=total // _SHARE)
+        # Builds may run meanwhile, so each entry gets its own look.
+        await self.prune_cache(
+            lambda one: one.key not in self._last_builds.used_keys(), keep=total // _SHARE
+        )
+
+    def _keys_of_last_builds(self) -> set[str]:
+        self._last_builds.forget_removed(self._images.records())
+        return self._last_builds.used_keys()
 
     async def cache_entries(self) -> list[BuildCacheEntry]:
         """Return all entries of the build cache, the least recently used entries first."""
@@ -288,11 +306,12 @@ class BuildService:
     ) -> tuple[list[str], int]:
         """Remove cache entries, and return their keys and the number of freed bytes.
 
-        Only entries that `wanted` selects are removed, and never entries in use. The least recently
-        used entries are removed first, until the whole cache has at most `keep` bytes. If `keep` is
-        0, all selected entries are removed.
+        Only entries that `wanted` selects are removed, and never entries in use. Those of the least
+        `_worth` are removed first, until the whole cache has at most `keep` bytes. If `keep` is 0,
+        all selected entries are removed.
         """
         found = await self.cache_entries()
+        found.sort(key=partial(_worth, self._keys_of_last_builds()))
         layers = _CachedLayers(found, self._images)
         gone, freed = list[str](), 0
         for one in found:
@@ -330,6 +349,16 @@ class BuildService:
         gone = self._running / secrets.token_hex(8)  # a new directory would not fit on a full disk
         mount.rename(gone)  # noqa: ASYNC240  no build may start to use it before
         await run_in_thread_shielded(remove_tree, gone)
+
+
+def _worth(of_last_builds: set[str], entry: BuildCacheEntry | CachedStep) -> tuple[int, float]:
+    """Return the key by which entries are sorted for removal.
+
+    Last come those of the last builds, and among them the steps that have spared a build its work.
+    """
+    if entry.key not in of_last_builds:
+        return 0, entry.used
+    return (2 if entry.uses else 1), entry.used
 
 
 def _own_size(step: CachedStep, images: ImageService) -> int:

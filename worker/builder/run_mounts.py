@@ -213,6 +213,11 @@ class RunMounts:
                 self._mounts.append((mount, fd, source))
             self.told += f" # --mount=type={mount.kind},{what}"
 
+    @property
+    def cache_directories(self) -> list[str]:
+        """The names of the directories of the cache mounts."""
+        return [cache_directory_name(mount) for mount, *_ in self._mounts if mount.kind == "cache"]
+
     async def prepare_host_config(
         self, stack: contextlib.AsyncExitStack, script: str = ""
     ) -> HostConfig:

@@ -396,6 +396,7 @@ class StageBuilder:
             await mounts.resolve_mounts(
                 do, partial(self._root, stack=stack), self._filled, directory
             )
+            self._shared.cache.used.update(mounts.cache_directories)
             words = line if do.command.shell else [shlex.join(line)]
             told = " ".join([f"|{len(shown)}", *shown, *words] if shown else words) + mounts.told
             script = run_instruction.heredoc_script(do, line)

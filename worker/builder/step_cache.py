@@ -33,13 +33,16 @@ class StepCache:
         created: dt.datetime | None = None,
         *,
         tenant: str = "",
+        used: set[str],
     ) -> None:
         """Prepare the build cache for one build.
 
         `sources`: the images of --cache-from, whose steps can also be reused. `fresh`: reuse
         nothing. `created`: the time for all steps, if the build uses a fixed time. `tenant`:
-        only builds with the same value share results.
+        only builds with the same value share results. `used` gets the key of each entry of the
+        cache that the build uses.
         """
+        self.used = used
         self._suffix = f" # {created.isoformat()}" if created is not None else ""
         self._tenant = tenant
         self._images = images
@@ -65,6 +68,7 @@ class StepCache:
         if self._fresh:
             return None
         key, now = self._key(before, told, depends), self._clock.now().timestamp()
+        self.used.add(key)
         step = await self._images.build_cache.find(key, now)
         if step is not None:
             added = step.record.layers[len(before.layers) :]
@@ -107,6 +111,7 @@ class StepCache:
             created=now,
             used=now,
         )
+        self.used.add(step.key)
         await self._images.build_cache.add(step)
         if now - self._saved > _UNSAVED_S:
             self._saved = now

@@ -232,6 +232,7 @@ def _build(client: Client, group: _Group, log: BuildLog) -> tuple[list[str], str
                 "nocache": build.no_cache or None,
                 "pull": build.pull or None,
                 "background": True,
+                "builtFor": group.specs[0]["Name"],
                 "session": session,
             }
             post = functools.partial(_post_build, client, query, log)

@@ -95,6 +95,7 @@ def parse_build_request(request: web.Request) -> BuildRequest:
         names=tuple(_name(text) for text in dict.fromkeys(query.getall("t", [])) if text),
         arguments=params.json_param(request, "buildargs", dict[str, str | None]) or {},
         labels=params.json_param(request, "labels", dict[str, str]) or {},
+        service=query.get("builtFor", ""),
         kept_as=query.get("keptAs", ""),
         kept_version=query.get("keptVersion", ""),
         target=query.get("target", ""),

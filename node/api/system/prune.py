@@ -209,8 +209,8 @@ class PruneRoutes:
         """Remove entries of the build cache that no build or container uses.
 
         Without `all`, cache mounts stay, and so do build results whose layer is in an image. If the
-        client sets a size to keep, such as `keep-storage`, the least recently used entries are
-        removed first, until the cache has at most this size.
+        client sets a size to keep, such as `keep-storage`, entries are removed until the cache has
+        at most this size; those of the last builds go last.
         """
         params.reject_unsupported(request, "min-free-space")
         names = (

@@ -40,6 +40,7 @@ from tests.support.formats import format_examples as examples
 from tests.support.formats.format_shapes import Example, Formats, Keywords, Settings, describe
 from tests.support.paths import DATA
 from worker.agent.usage_history import _Saved as SavedUsage
+from worker.builder.last_builds import LastBuild
 from worker.engine.logs.forwarder import LogCheckpoint
 from worker.engine.model.container import ContainerRecord, ContainerState
 from worker.images.store.build_cache import CachedStep
@@ -189,6 +190,7 @@ FORMATS: Formats = {
     "volumes/NAME/project-files.json": ProjectFileRecord,
     "volumes/NAME/mounted.lost": Example(examples.lost_mount),
     "csi/ID/volume.json": _MountRecord,
+    "builds/last-builds.json": dict[str, LastBuild],
     "images/index.json": StoreIndex,
     "images/steps/KEY": CachedStep,
     "network/configs": ConfigOnlyNetwork,

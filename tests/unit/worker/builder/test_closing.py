@@ -30,6 +30,7 @@ class World:
         engine = SimpleNamespace(references=SimpleNamespace(used_images=set))
         images = SimpleNamespace(
             build_cache=SimpleNamespace(save=self._save),
+            records=dict,
             incoming=SimpleNamespace(reserve=ReserveGuard()),
         )
         self.builds = BuildService(cast(Any, engine), cast(Any, images), LoopClock(), directory)

@@ -52,6 +52,7 @@ async def builds(tmp_path: Path) -> BuildService:
 
     images = SimpleNamespace(
         build_cache=steps,
+        records=dict,
         layer_sizes=lambda: {"named": 10},
         stored_size=lambda _: 10,
         incoming=SimpleNamespace(

@@ -93,6 +93,7 @@ def test_pull_builds_unchanged_sources_on_the_newest_base(daemon: Daemon) -> Non
     assert daemon.deploy() == [1]
     assert daemon.deploy() == [2]
     assert daemon.query["pull"] is True
+    assert daemon.query["builtFor"] == daemon.plan()[0]["Name"]
     assert image(daemon.plan()[0]).endswith("to-be-built")
 
 
