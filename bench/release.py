@@ -1,4 +1,4 @@
-"""Times the deployment of one changed source line: `python -m bench.release [--large]`.
+"""Times the deployment of one changed source line: `python -m bench.release [--large | --growth]`.
 
 Needs root, busybox-static, haproxy, sshd, dockerd 25 or later, and
 tests/support/install/newest_docker.sh.
@@ -8,11 +8,14 @@ tests/support/install/newest_docker.sh.
 
 Both build the same Dockerfile, have the same health check, and take turns. All times count from the
 start of the command. A client sends 50 requests a second, each on a new connection.
+
+`--growth` needs no Docker. It compares Shoal with itself: among 200 files, and among 20,000.
 """
 
 import argparse
 import contextlib
 import datetime as dt
+import hashlib
 import itertools
 import json
 import operator
@@ -41,6 +44,7 @@ from tests.support.lab.docker_cli import NEWEST, NEWEST_PLUGINS
 from tests.support.lab.laptop_shell import LaptopShell
 
 HOST = "app.test"
+FEW, MANY = 200, 20_000  # files
 REQUEST_S = 0.02
 OLDEST_BUILDX = (0, 17)  # Compose refuses older ones
 DOCKERFILE = """FROM web:1
@@ -99,18 +103,30 @@ class Site:
         self._client = Client(cluster, cluster.machines[0].ip)
         self._directory = shell.home / "project"
         service = {"build": ".", "healthcheck": HEALTHCHECK, **keys}
-        rng = random.Random(1)
-        files = {
-            f"src/package{n // 20}/module{n}.py": rng.randbytes(rng.randrange(2500)).hex("\n", 30)
-            for n in range(20_000 if large else 200)
-        }
-        files["Dockerfile"] = DOCKERFILE.format(megabytes=450 if large else 1)
+        self.write_sources(MANY if large else FEW)
+        files = {"Dockerfile": DOCKERFILE.format(megabytes=450 if large else 1)}
         files |= {"requirements.txt": "none\n", ".dockerignore": ".git\n.env\n**/*.pyc\n"}
         files["compose.yaml"] = json.dumps({"name": "app", "services": {"web": service}})
         for name, text in files.items():
-            (self._directory / name).parent.mkdir(parents=True, exist_ok=True)
             (self._directory / name).write_text(text)
         cluster.load(images.web_archive(cluster.directory, 1, healthcheck=False))
+
+    def write_sources(self, count: int) -> None:
+        rng = random.Random(1)
+        for number in range(count):
+            path = self._directory / f"src/package{number // 20}/module{number}.py"
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(rng.randbytes(rng.randrange(2500)).hex("\n", 30))
+
+    def reading_s(self) -> float:
+        """Return the CPU time of the plainest loop that reads and hashes each source once."""
+        began = time.thread_time()
+        for _, _, names, directory in os.fwalk(self._directory / "src"):
+            for name in names:
+                file = os.open(name, os.O_RDONLY, dir_fd=directory)
+                hashlib.sha256(os.read(file, os.fstat(file).st_size)).digest()
+                os.close(file)
+        return time.thread_time() - began
 
     def deploy(self, code: str) -> Round:
         """Change the line to `code`, and deploy under requests."""
@@ -268,13 +284,18 @@ def round_trips(site: Site) -> list[str]:
     return found
 
 
-def check_tools(buildx: Path | None) -> None:
-    """Exit with a message if something is missing."""
+def check_programs(*more: str) -> None:
+    """Exit with a message if something is missing that Shoal's side needs, or one of `more`."""
     if os.geteuid():
         sys.exit("run this benchmark as root")
-    for program in ("busybox", "haproxy", "sshd", "dockerd", *([str(buildx)] if buildx else [])):
+    for program in ("busybox", "haproxy", "sshd", *more):
         if not shutil.which(program):
             sys.exit(f"{program} is missing: install it; CONTRIBUTING.md says how")
+
+
+def check_tools(buildx: Path | None) -> None:
+    """Exit with a message if something is missing."""
+    check_programs("dockerd", *([str(buildx)] if buildx else []))
     if not NEWEST.exists():
         sys.exit("docker and Compose are missing: run tests/support/install/newest_docker.sh")
     version = subprocess.check_output(["dockerd", "--version"], text=True).strip()
@@ -314,15 +335,47 @@ def report(shoal: list[Round], compose: list[Round]) -> None:
         print(f"{name}: {failed} of {requests} requests failed; the last deployment: {each}")
 
 
+def measure_growth(times: int) -> bool:
+    """Print how much longer a release takes among many files. Return whether a request failed."""
+    check_programs()
+    seconds, reading_s, has_failed = {}, {}, False
+    cluster = Cluster("bench-release")
+    cluster.down()
+    try:
+        site = shoal_site(cluster, large=False)
+        for count in (FEW, MANY):
+            site.write_sources(count)
+            site.deploy(f"first of {count}")
+            rounds = [site.deploy(f"change {count} {number}") for number in range(times)]
+            seconds[count] = statistics.median(one.moments[FIRST] for one in rounds)
+            reading_s[count] = min(site.reading_s() for _ in range(3))
+            has_failed |= any(one.failed for one in rounds)
+    finally:
+        cluster.down()
+    print(f"median of {times}, seconds until {FIRST}")
+    for count, taken in seconds.items():
+        print(f"{count:>7,} files {taken:6.2f}   only to read them once: {reading_s[count]:.2f}")
+    floor = seconds[FEW] + 2 * (reading_s[MANY] - reading_s[FEW])
+    print(f"ratio {seconds[MANY] / seconds[FEW]:.2f}")
+    print(f"floor {floor / seconds[FEW]:.2f}, if the command and the manager each read all files")
+    print(f"load average {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
+    return has_failed
+
+
 def main() -> None:
     """Run both in turns, and print the medians. The exit code is 1 if Shoal failed a request."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--times", type=int, default=5)
     parser.add_argument("--large", action="store_true", help="500 MB and 20,000 files")
-    parser.add_argument("--round-trip", type=int, nargs="+", default=[0, 50], metavar="MS")
+    parser.add_argument("--growth", action="store_true", help="only Shoal: 200 and 20,000 files")
+    parser.add_argument("--round-trip", type=int, nargs="+", metavar="MS", help="default: 0 50")
     parser.add_argument("--buildx", type=Path, help="this plugin lets Compose use BuildKit")
     parser.add_argument("--local-compose", action="store_true", help="give Compose no ssh or delay")
     options, has_failed = parser.parse_args(), False
+    if options.growth:
+        if options.large or options.buildx or options.local_compose or options.round_trip:
+            parser.error("--growth takes only --times")
+        sys.exit(measure_growth(options.times))
     check_tools(options.buildx)
     with contextlib.ExitStack() as labs:
         cluster, peer = Cluster("bench-release"), DockerCluster("bench-release-docker")
@@ -335,7 +388,7 @@ def main() -> None:
             peer_site.shell.environment["HOST"] = peer.machines[0].host
         for site in (own_site, peer_site):
             site.deploy("first")
-        for delay in options.round_trip:
+        for delay in options.round_trip or (0, 50):
             own_site.relay.round_trip_s = peer_site.relay.round_trip_s = delay / 1000
             shoal, compose = [], []
             uses = [image_disk_use(cluster)]
