@@ -43,6 +43,7 @@ class DockerIgnore:
         self._patterns = [
             (is_exception, compile_recursive_glob(line)) for is_exception, line in _lines(text)
         ]
+        self._any = re.compile("|".join(one.pattern for _, one in self._patterns), re.DOTALL)
         # The text of each exception before its first wildcard
         self._starts = [
             re.split(r"[*?[\\]", line)[0] for is_exception, line in _lines(text) if is_exception
@@ -66,6 +67,8 @@ class DockerIgnore:
             for count in range(1, len(parts) + 1):
                 applied = self._apply("/".join(parts[:count]), applied)[1]
             last = self._last = directory, applied
+        if not last[1] and not self._any.match(path):  # the usual case, and much quicker
+            return False
         return self._apply(path, last[1])[0]
 
     def _apply(self, path: str, applied: frozenset[int]) -> tuple[bool, frozenset[int]]:

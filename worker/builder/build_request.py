@@ -117,6 +117,7 @@ class BuildRequest(msgspec.Struct, frozen=True, kw_only=True):
     service: str = ""  # the service of a stack for which the image is
     kept_as: str = ""  # the client sends only changes to the context with this name
     kept_version: str = ""
+    changed: frozenset[str] = frozenset()  # the paths that differ from those of `kept_version`
     names: tuple[Reference, ...] = ()
     arguments: Mapping[str, str | None] = {}
     labels: Mapping[str, str] = {}

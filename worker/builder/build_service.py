@@ -182,9 +182,10 @@ class BuildService:
             if not request.kept_as or chunks is None:
                 return await builder.build(request, chunks, report, used)
             key = request.user, request.kept_as
-            async with self.contexts.update(key, request.kept_version, chunks) as directory:
-                used.add(directory.parent.name)
-                return await builder.build(request, directory, report, used)
+            async with self.contexts.update(key, request.kept_version, chunks) as context:
+                used.add(context.files.parent.name)
+                informed = msgspec.structs.replace(request, changed=context.changed)
+                return await builder.build(informed, context.files, report, used)
 
         self._last_builds.forget_removed(self._images.records())
         try:

@@ -42,6 +42,13 @@ class CachedContext(NamedTuple):
     used: float
 
 
+class UpdatedContext(NamedTuple):
+    """`changed`: the paths that differ from those of the version before, if there is one."""
+
+    files: Path
+    changed: frozenset[str]
+
+
 class ContextCache:
     """The contexts that no build uses now, in `parent`. The least recently used comes first."""
 
@@ -60,8 +67,8 @@ class ContextCache:
     @contextlib.asynccontextmanager
     async def update(
         self, key: Key, version: str, chunks: AsyncIterator[bytes]
-    ) -> AsyncIterator[Path]:
-        """Yield the directory with the files of `version` and the changes in `chunks`.
+    ) -> AsyncIterator[UpdatedContext]:
+        """Yield a context with the files of `version` and the changes in `chunks`.
 
         Raises Conflict if that version is gone, and Invalid, Unavailable and OSError.
         """
@@ -72,12 +79,12 @@ class ContextCache:
             self.kept[key].directory.rename(directory)  # no other build may take it meanwhile
             del self.kept[key]
         try:
-            await stream_to_thread(chunks, partial(_apply, directory))
+            changed = await stream_to_thread(chunks, partial(_apply, directory))
         except BaseException:
             await run_in_thread_shielded(remove_tree, directory)
             raise
         try:
-            yield directory / "files"
+            yield UpdatedContext(directory / "files", changed if version else frozenset())
         finally:
             old = self.kept.pop(key, None)
             if len(self.kept) >= KEPT_MAX:
@@ -100,7 +107,8 @@ def _index(directory: Path) -> dict[str, str]:
     return msgspec.json.decode((directory / "index").read_bytes(), type=dict[str, str])
 
 
-def _apply(directory: Path, source: IO[bytes]) -> None:
+def _apply(directory: Path, source: IO[bytes]) -> frozenset[str]:
+    """Change the files and the index, and return the paths whose fingerprints have changed."""
     try:
         changes = msgspec.json.decode(source.readline(_INDEX_MAX), type=ContextChanges)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -109,6 +117,9 @@ def _apply(directory: Path, source: IO[bytes]) -> None:
     directory.mkdir(0o700, exist_ok=True)
     files.mkdir(exist_ok=True)
     files.chmod(0o755)
+    # Some files, such as the Dockerfile, are sent each time.
+    before = {one: index[one] for one in (*changes.removed, *changes.added) if one in index}
+    changed = frozenset(path for _, path in before.items() ^ changes.added.items())
     root = os.open(files, DIRECTORY)
     try:
         for path in sorted((index.pop(one, "") for one in changes.removed), reverse=True):
@@ -119,6 +130,7 @@ def _apply(directory: Path, source: IO[bytes]) -> None:
     if len(text := msgspec.json.encode(index | changes.added)) > _INDEX_MAX:
         raise Invalid("the build context has too many files to be kept")
     (directory / "index").write_bytes(text)
+    return changed
 
 
 def _remove(root: int, path: str) -> None:

@@ -21,7 +21,7 @@ from pathlib import Path
 from common.errors import Invalid
 from worker.builder.chmod_flag import parent_directory_mode, parse_chmod
 from worker.builder.copy_sources import CopySource, walk_source
-from worker.builder.file_tree import FileEntry, open_entry, open_file
+from worker.builder.file_tree import EntryHash, FileEntry, open_entry, open_file
 from worker.builder.layer_parts import IndexedTarWriter
 from worker.builder.layer_writer import LayerWriter, is_archive
 from worker.dockerfile.instructions import Copy
@@ -30,11 +30,18 @@ from worker.engine.filesystem.tar_writer import open_tar_writer
 
 
 def write_copy_layer(
-    path: Path, image: int, found: Sequence[CopySource], do: Copy, target: str, now: int
+    path: Path,
+    image: int,
+    found: Sequence[CopySource],
+    do: Copy,
+    target: str,
+    now: int,
+    files: EntryHash | None = None,
 ) -> IndexedTarWriter:
     """Write the layer of a COPY or ADD to the file `path`, and return its index. Raises Invalid.
 
-    `image`: file descriptor of the root directory of the unfinished image.
+    `image`: file descriptor of the root directory of the unfinished image. `files` gets each entry
+    that is copied.
     """
     owner = resolve_chown(image, do.owner) if do.owner else None
     with path.open("wb") as out:
@@ -45,7 +52,7 @@ def write_copy_layer(
             _copy_time(writer, found[-1], do, target)
         for source in found:
             writer.reset_hard_links()
-            _write_source(writer, source, do, target, several)
+            _write_source(writer, source, do, target, several, files)
         for text in do.inline:
             writer.add_heredoc(
                 text.content.encode(), *_place(writer, do, target, several, text.name)
@@ -98,11 +105,17 @@ def write_mkdir_layer(path: Path, image: int, wanted: Sequence[str], owner: str,
 
 
 def _write_source(
-    writer: LayerWriter, source: CopySource, do: Copy, target: str, several: bool
+    writer: LayerWriter,
+    source: CopySource,
+    do: Copy,
+    target: str,
+    several: bool,
+    files: EntryHash | None,
 ) -> None:
     with open_entry(source.root, source.path) as top:
         places: dict[str, str] = {}  # where the source's directories are in the image
-        for entry in walk_source(source, top, do):
+        entries = walk_source(source, top, do)
+        for entry in entries if files is None else map(files.add, entries):
             above, _, name = entry.path.rpartition("/")
             if not top.is_directory:
                 if not (source.packed and _unpack(writer, top, target)):

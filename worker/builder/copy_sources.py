@@ -10,7 +10,7 @@ a pattern that selects files in this directory, as --exclude deselects them.
 import contextlib
 import itertools
 import posixpath
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import msgspec
 
@@ -24,6 +24,7 @@ from worker.builder.context_paths import (
     overlaps_other_paths,
 )
 from worker.builder.file_tree import (
+    EntryHash,
     FileEntry,
     exists,
     glob_paths,
@@ -73,6 +74,26 @@ def select_sources(
         return found, _digest(found, do)
     except ValueError as error:
         raise Invalid(str(error)) from error
+
+
+def changed_directory(root: int, do: Copy, changed: Iterable[str]) -> CopySource | None:
+    """Return the source of a COPY or ADD, if that is one whole directory with a `changed` path."""
+    if len(do.sources) != 1 or do.stage or do.inline or do.exclude or do.parents or do.checksum:
+        return None
+    [text] = do.sources
+    path = clean_path(text)
+    if is_url(text) or is_glob(path) or "\\" in path:
+        return None
+    inside = f"{path}/" if path else ""
+    if not any(one.startswith(inside) for one in changed) or not is_directory(root, path):
+        return None
+    [source] = _find(root, do, text, list)
+    return source
+
+
+def digest_with(source: CopySource, do: Copy, files: EntryHash) -> str:
+    """Return the digest of `select_sources` for one source whose files are hashed already."""
+    return _digest([msgspec.structs.replace(source, revision=files.hexdigest())], do)
 
 
 def _find(root: int, do: Copy, text: str, used: Used) -> list[CopySource]:

@@ -14,7 +14,7 @@ import io
 import os
 import stat
 import tarfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from common.docker.dockerignore import compile_glob
@@ -25,7 +25,7 @@ from worker.engine.filesystem.rootfs import (
     path_in_container,
     reopen_path_fd,
 )
-from worker.engine.filesystem.tar_writer import build_tar_header
+from worker.engine.filesystem.tar_writer import build_tar_header, has_capability
 
 _LOOK = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 _READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_NOATIME | os.O_NONBLOCK | os.O_CLOEXEC
@@ -39,7 +39,8 @@ class FileEntry(NamedTuple):
 
     `path` is relative to the copied directory; "" for this directory itself. `is_implied`: whether
     it is a directory that is only copied because of files in it. `is_readable`: whether `fd` is
-    open for reading, and not only with O_PATH.
+    open for reading, and not only with O_PATH. `content`: of a small regular file without a
+    capability, if it has been read already.
     """
 
     path: str
@@ -47,6 +48,7 @@ class FileEntry(NamedTuple):
     info: os.stat_result
     is_implied: bool = False
     is_readable: bool = False
+    content: bytes | None = None
 
     @property
     def is_directory(self) -> bool:
@@ -54,10 +56,18 @@ class FileEntry(NamedTuple):
 
     def tar_header(self, name: str) -> tarfile.TarInfo | None:
         """Return the file's header with this name, or None for a socket."""
-        return build_tar_header(self.fd, self.info, name, is_readable=self.is_readable)
+        if self.content is None:
+            return build_tar_header(self.fd, self.info, name, is_readable=self.is_readable)
+        member, info = tarfile.TarInfo(name), self.info
+        member.mode, member.uid, member.gid = stat.S_IMODE(info.st_mode), info.st_uid, info.st_gid
+        member.size, member.mtime = info.st_size, int(info.st_mtime)
+        return member
 
-    def chunks(self) -> Iterator[bytes]:
-        """Yield the content of a regular file. Raises OSError if it has become shorter."""
+    def chunks(self) -> Iterable[bytes]:
+        """Return the content of a regular file. Raises OSError if it has become shorter."""
+        return self._read() if self.content is None else (self.content,)
+
+    def _read(self) -> Iterator[bytes]:
         fd = self.fd if self.is_readable else reopen_path_fd(self.fd, os.O_RDONLY | os.O_NOATIME)
         try:
             offset, size = 0, self.info.st_size
@@ -156,8 +166,9 @@ def _below(directory: FileEntry, visit: Callable[[str], bool], depth: int) -> It
     try:
         with os.scandir(listing) as items:
             kinds = [(item.name, item.is_file(follow_symlinks=False)) for item in items]
+        above = f"{directory.path}/" if directory.path else ""
         for name, is_regular in sorted(kinds):
-            path = f"{directory.path}/{name}".lstrip("/")
+            path = above + name
             if not visit(path):
                 continue
             # Nothing writes to these trees meanwhile, so no device can take a file's place.
@@ -186,18 +197,41 @@ def _is_whiteout(info: os.stat_result) -> bool:
     return stat.S_ISCHR(info.st_mode) and info.st_rdev == 0
 
 
-def hash_entries(entries: Iterator[FileEntry], with_owner: bool) -> str:
-    """Return a digest of the names, attributes and contents of files.
+class EntryHash:
+    """Computes a digest of the names, attributes and contents of files.
 
     The times of the files do not count, so that a new git checkout has the same digest.
     """
-    inodes: dict[tuple[int, int], str] = {}
-    total = hashlib.sha256()
-    for entry in entries:
-        member = entry.tar_header(entry.path)
+
+    def __init__(self, *, with_owner: bool) -> None:
+        self._with_owner = with_owner
+        self._inodes: dict[tuple[int, int], str] = {}
+        self._total = hashlib.sha256()
+
+    def hexdigest(self) -> str:
+        return self._total.hexdigest()
+
+    def add(self, entry: FileEntry) -> FileEntry:
+        """Add an entry, and return it. A small file then has its content, for the next reader."""
+        path, fd, info, _, is_readable, _ = entry
+        if not is_readable or info.st_size > _CHUNK or info.st_nlink > 1 or has_capability(fd):
+            self._add_any(entry)
+            return entry
+        content = os.pread(fd, info.st_size, 0)
+        if len(content) != info.st_size:
+            self._add_any(entry)
+            return entry
+        # These are the bytes of `_add_any`, which takes twice as long.
+        owner = (info.st_uid, info.st_gid) if self._with_owner else ()
+        told = f"({path!r}, b'0', {stat.S_IMODE(info.st_mode)}, {info.st_size}, '', {owner})[]\0"
+        self._total.update(told.encode("utf-8", "replace") + hashlib.sha256(content).digest())
+        return FileEntry(path, fd, info, False, True, content)
+
+    def _add_any(self, entry: FileEntry) -> None:
+        member, total = entry.tar_header(entry.path), self._total
         if member is None:
-            continue
-        owner = (member.uid, member.gid) if with_owner else ()
+            return
+        owner = (member.uid, member.gid) if self._with_owner else ()
         mode = member.mode if entry.path or not entry.is_directory else 0
         told = (entry.path, member.type, mode, member.size, member.linkname, owner)
         total.update(f"{told!r}{sorted(member.pax_headers.items())!r}\0".encode("utf-8", "replace"))
@@ -209,8 +243,15 @@ def hash_entries(entries: Iterator[FileEntry], with_owner: bool) -> str:
             total.update(_content(entry))
             if entry.info.st_nlink > 1:
                 own = ascii(entry.path)
-                first = inodes.setdefault((entry.info.st_dev, entry.info.st_ino), own)
+                first = self._inodes.setdefault((entry.info.st_dev, entry.info.st_ino), own)
                 total.update(b"" if first == own else f"link {first}\0".encode())
+
+
+def hash_entries(entries: Iterator[FileEntry], with_owner: bool) -> str:
+    """Return the digest of an `EntryHash`."""
+    total = EntryHash(with_owner=with_owner)
+    for entry in entries:
+        total.add(entry)
     return total.hexdigest()
 
 

@@ -27,6 +27,7 @@ from worker.builder import (
 )
 from worker.builder.build_request import normalize_context_name
 from worker.builder.build_state import BuildState
+from worker.builder.file_tree import EntryHash
 from worker.builder.git_source import check_out, parse_git_url, read_revision
 from worker.builder.http_source import download, is_url
 from worker.builder.image_state import ImageState
@@ -247,17 +248,27 @@ class StageBuilder:
             target = f"{target.rstrip('/')}/"
         async with contextlib.AsyncExitStack() as stack:
             root = await self._root(do.stage, context_paths.paths_needed_by_copy(do), stack)
-            try:
-                more = await self._downloads(do, target, stack)
-                used = partial(self._used, do.stage)
-                found, files = await run_in_thread(
-                    partial(copy_sources.select_sources, root, do, more, used)
-                )
-            except Invalid as error:
-                raise Invalid(f"{name} failed: {error}") from error
+            [path] = stack.enter_context(self._shared.images.incoming.temporary_paths(1))
+            changed = self._shared.request.changed
+            source = await run_in_thread(partial(copy_sources.changed_directory, root, do, changed))
+            if source is not None:
+                # The cache will hardly have the step, so one pass gives both its key and its layer.
+                hashed = EntryHash(with_owner=False)
+                parts = await self._write(path, do, [source], target, hashed)
+                files = await run_in_thread(partial(copy_sources.digest_with, source, do, hashed))
+                work = partial(self._store_copy, path, parts)
+            else:
+                try:
+                    more = await self._downloads(do, target, stack)
+                    used = partial(self._used, do.stage)
+                    found, files = await run_in_thread(
+                        partial(copy_sources.select_sources, root, do, more, used)
+                    )
+                except Invalid as error:
+                    raise Invalid(f"{name} failed: {error}") from error
+                work = partial(self._write_and_store, path, do, found, target)
             told = f"{_NOTHING}{name} {copy_instruction.flags_cache_key(do)}{files} in {target} "
             shown = history_text.format_copy(do)
-            work = partial(self._write, do, found, target)
             await self._commit(told, shown, work=work, depends=[])
 
     def _with_variables(self, do: Copy) -> Copy:
@@ -345,25 +356,37 @@ class StageBuilder:
             return await self._shared.get_or_pull_image(source, "", self._output)
         return (await self._result(number)).state
 
-    async def _write(
-        self, do: Copy, found: list[copy_sources.CopySource], target: str
+    async def _write_and_store(
+        self, path: Path, do: Copy, found: list[copy_sources.CopySource], target: str
     ) -> list[Layer]:
+        return await self._store_copy(path, await self._write(path, do, found, target))
+
+    async def _write(
+        self,
+        path: Path,
+        do: Copy,
+        found: list[copy_sources.CopySource],
+        target: str,
+        files: EntryHash | None = None,
+    ) -> list[layer_parts.Part]:
+        """Write the tar of a COPY or ADD to `path`, and return its parts; [] if it stays whole."""
         now = self._now
         steps = self._planned.stage.steps
         reserved = sum(isinstance(step.do, Copy | Run) for step in steps)
         most = _MAX_LAYERS_WITH_PARTS - len(self._state.layers) - reserved
-        incoming = self._shared.images.incoming
-        with incoming.temporary_paths(1) as (path,):
 
-            def write(image: int) -> list[layer_parts.Part]:
-                tar = copy_instruction.write_copy_layer(path, image, found, do, target, now)
-                return layer_parts.plan_parts(tar, most)
+        def write(image: int) -> list[layer_parts.Part]:
+            tar = copy_instruction.write_copy_layer(path, image, found, do, target, now, files)
+            return layer_parts.plan_parts(tar, most)
 
-            parts = await self._with_root(write)
-            if not parts:
-                return await self._store_layer(path)
-            fresh = self._shared.request.fresh
-            return await layer_parts.store_parts(incoming, path, parts, fresh=fresh)
+        parts: list[layer_parts.Part] = await self._with_root(write)
+        return parts
+
+    async def _store_copy(self, path: Path, parts: list[layer_parts.Part]) -> list[Layer]:
+        if not parts:
+            return await self._store_layer(path)
+        incoming, fresh = self._shared.images.incoming, self._shared.request.fresh
+        return await layer_parts.store_parts(incoming, path, parts, fresh=fresh)
 
     async def _store_layer(self, path: Path) -> list[Layer]:
         """Add the layer in the file `path` to the image store, and return it unless it is empty."""

@@ -20,7 +20,21 @@ CHUNK = 1024 * 1024
 # Name in the archive for a Dockerfile from standard input, from another directory, or behind a link
 _ELSEWHERE = ".dockerfile-from-elsewhere"
 _PACKED = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ")
-Piece = tarfile.TarInfo | bytes  # the header of a file, or some of its data
+_READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK  # a link or pipe may have taken a file's place
+
+
+class Header(NamedTuple):
+    """What a tar says about a file. A `TarInfo` costs more than reading a small file."""
+
+    name: str
+    type: bytes
+    mode: int
+    size: int = 0
+    linkname: str = ""
+    mtime: int = 0
+
+
+Piece = Header | bytes  # the header of a file, or some of its data
 
 
 class ContextArchive(NamedTuple):
@@ -51,8 +65,12 @@ class ContextFiles:
         linked: dict[tuple[int, int], str] = {}
         prefix = os.path.join(self._directory, "").removeprefix("./")
         try:
-            for path in paths or _walk(self._directory, "", self._ignored, self.always):
-                yield from _member(prefix + path, path, linked)
+            named = [(path, stat.S_ISREG(os.lstat(prefix + path).st_mode)) for path in paths]
+            for path, is_regular in named or _walk(self._directory, "", self._ignored, self.always):
+                if is_regular:
+                    yield from _file(prefix + path, path, linked)
+                else:
+                    yield from _other(prefix + path, path)
         except OSError as error:
             name = error.filename or self._directory
             raise CliError(f"cannot read {name}: {error.strerror}; ignore it in {FILE}?") from error
@@ -124,8 +142,8 @@ def encode_for_tar(piece: Piece) -> bytes:
 def encode_for_digest(piece: Piece) -> bytes:
     if isinstance(piece, bytes):
         return piece
-    fields = piece.name, piece.type, _counted(piece.mode), piece.size, piece.linkname
-    return ascii(fields).encode()
+    name, kind, mode, size, linkname, _ = piece
+    return b"(%a, %a, %d, %d, %a)" % (name, kind, _counted(mode), size, linkname)
 
 
 def _counted(mode: int) -> int:
@@ -184,18 +202,22 @@ def _ignored(listings: list[Path]) -> str:
     return ""
 
 
-def _walk(directory: Path, below: str, ignored: DockerIgnore, always: set[str]) -> Iterator[str]:
+def _walk(
+    directory: Path, below: str, ignored: DockerIgnore, always: set[str]
+) -> Iterator[tuple[str, bool]]:
+    """Yield each path of the context, and whether it is a regular file."""
     try:
         entries = sorted(os.scandir(directory / below), key=attrgetter("name"))
     except (PermissionError, FileNotFoundError):
         if below and below in ignored:  # it is only searched for exceptions
             return
         raise
+    above = f"{below}/" if below else ""
     for entry in entries:
-        path = f"{below}/{entry.name}".lstrip("/")
+        path = above + entry.name
         out = path in ignored and path not in always
         if not out:
-            yield path
+            yield path, entry.is_file(follow_symlinks=False)
         if entry.is_dir(follow_symlinks=False):
             holds = any(name.startswith(f"{path}/") for name in always)
             if not out or ignored.may_include_below(path) or holds:
@@ -203,51 +225,57 @@ def _walk(directory: Path, below: str, ignored: DockerIgnore, always: set[str]) 
                     # Send an ignored directory if it contains a file that is not ignored. This
                     # preserves the directory's mode and time.
                     if out:
-                        yield path
+                        yield path, False
                         out = False
                     yield inner
 
 
-def _member(path: str, name: str, linked: dict[tuple[int, int], str]) -> Iterator[Piece]:
-    """`linked` collects the first name of each file with hard links, by its device and inode."""
+def _other(path: str, name: str) -> Iterator[Piece]:
+    """Yield the header of a link or directory. Sockets and the like are useless elsewhere."""
     info = os.lstat(path)
-    member = tarfile.TarInfo(name)
-    member.mode, member.mtime = stat.S_IMODE(info.st_mode), int(info.st_mtime)
+    mode, mtime = stat.S_IMODE(info.st_mode), int(info.st_mtime)
     if stat.S_ISLNK(info.st_mode):
-        member.type, member.linkname = tarfile.SYMTYPE, os.readlink(path)
+        yield Header(name, tarfile.SYMTYPE, mode, 0, os.readlink(path), mtime)
     elif stat.S_ISDIR(info.st_mode):
-        member.type = tarfile.DIRTYPE
-    elif stat.S_ISREG(info.st_mode):
-        first = linked.setdefault((info.st_dev, info.st_ino), name) if info.st_nlink > 1 else name
-        if first == name:
-            yield from _file(path, member)
-            return
-        member.type, member.linkname = tarfile.LNKTYPE, first
-    else:
-        return  # do not send sockets and similar files, which are useless on another machine
-    yield member
+        yield Header(name, tarfile.DIRTYPE, mode, 0, "", mtime)
+    elif stat.S_ISREG(info.st_mode):  # such as a file that is mounted over something else
+        yield from _file(path, name, {})
 
 
-def _file(path: str, member: tarfile.TarInfo) -> Iterator[Piece]:
-    source = os.open(path, os.O_RDONLY)  # `open` takes longer than reading a small file
+def _file(path: str, name: str, linked: dict[tuple[int, int], str]) -> Iterator[Piece]:
+    """`linked` collects the first name of each file with hard links, by its device and inode."""
+    source = os.open(path, _READ)  # `open` takes longer than reading a small file
     try:
-        member.size = left = os.fstat(source).st_size
-        yield member
+        info = os.fstat(source)
+        if not stat.S_ISREG(info.st_mode):  # such as /dev/null, mounted over a file to hide it
+            yield from _other(path, name)
+            return
+        mode, mtime, left = stat.S_IMODE(info.st_mode), int(info.st_mtime), info.st_size
+        first = linked.setdefault((info.st_dev, info.st_ino), name) if info.st_nlink > 1 else name
+        if first != name:
+            yield Header(name, tarfile.LNKTYPE, mode, 0, first, mtime)
+            return
+        yield Header(name, tarfile.REGTYPE, mode, left, "", mtime)
         while left:
             piece = os.read(source, min(CHUNK, left))
             if not piece:
                 raise CliError(f"{path} became shorter while it was sent; build again")
             left -= len(piece)
-            yield piece if left else piece + bytes(-member.size % tarfile.BLOCKSIZE)
+            yield piece if left else piece + bytes(-info.st_size % tarfile.BLOCKSIZE)
     finally:
         os.close(source)
 
 
 def _text(name: str, data: bytes) -> bytes:
-    member = tarfile.TarInfo(name)
-    member.size = len(data)
-    return _head(member) + data + bytes(-len(data) % tarfile.BLOCKSIZE)
+    return (
+        _head(Header(name, tarfile.REGTYPE, 0o644, len(data)))
+        + data
+        + bytes(-len(data) % tarfile.BLOCKSIZE)
+    )
 
 
-def _head(member: tarfile.TarInfo) -> bytes:
+def _head(header: Header) -> bytes:
+    member = tarfile.TarInfo(header.name)
+    member.type, member.mode, member.size = header.type, header.mode, header.size
+    member.linkname, member.mtime = header.linkname, header.mtime
     return member.tobuf(tarfile.PAX_FORMAT, "utf-8", "surrogateescape")

@@ -9,7 +9,7 @@ from itertools import chain
 from typing import IO
 
 from cli.commands.images import build_context
-from cli.commands.images.build_context import ContextFiles, Piece
+from cli.commands.images.build_context import ContextFiles, Header, Piece
 
 # A smaller context is not worth a round trip, and a larger one not the room on the node's disk.
 _FEW, _SMALL = 100, 1 << 20
@@ -22,11 +22,14 @@ class ContextFingerprints:
     def __init__(self, files: ContextFiles) -> None:
         self.files = files
         self._fingerprints: dict[str, str] = {}  # by path
-        self._links: dict[str, tarfile.TarInfo] = {}  # the hard links, by path
+        self._links: dict[str, Header] = {}  # the hard links, by path
         total, size = hashlib.sha256(), 0
         for piece in self._fingerprint(files.tar_members()):
-            total.update(build_context.encode_for_digest(piece))
-            size += len(piece) if isinstance(piece, bytes) else 0
+            if isinstance(piece, bytes):
+                total.update(piece)
+                size += len(piece)
+            else:
+                total.update(build_context.encode_for_digest(piece))
         total.update(files.ending)
         self.digest, count = total.hexdigest(), len(self._fingerprints)
         names = "".join(self._fingerprints)
@@ -50,7 +53,7 @@ class ContextFingerprints:
                 if piece.type == tarfile.LNKTYPE:  # it has to follow each change of its target
                     self._links[name], link = piece, self._fingerprints[link]
                 fields = name, piece.type, piece.mode, piece.size, link, name in self.files.always
-                own = hashlib.sha256(ascii(fields).encode())
+                own = hashlib.sha256(b"(%a, %a, %d, %d, %a, %a)" % fields)
             yield piece
         if name:
             self._fingerprints[name] = own.hexdigest()[:16]

@@ -11,6 +11,7 @@ import tarfile
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -19,7 +20,7 @@ from common.config import DaemonConfig
 from common.docker.image_reference import parse
 from tests.kernel.images.archives import directory, member, pieces, tar
 from worker.background_tasks import BackgroundTasks
-from worker.builder import layer_parts
+from worker.builder import copy_instruction, copy_sources, file_tree, layer_parts
 from worker.builder.build import Builder
 from worker.builder.build_request import BuildRequest
 from worker.engine.filesystem.changes import open_image_root
@@ -180,6 +181,41 @@ async def test_each_release_has_the_files_of_a_build_from_nothing(
         for _ in range(rng.randrange(1, 6)):
             edit(project / "src", rng)
         (project / "src/release").write_text(str(release))
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_one_pass_over_a_changed_directory_gives_the_same_image_and_key(
+    nodes: list[Node], project: Path, seed: int
+) -> None:
+    node, other = nodes
+    rng = random.Random(seed)
+    text = (PLAIN, DOCKERFILES[1], "FROM scratch\nADD . /app\n")[seed]
+    (project / "Dockerfile").write_text(text)
+    os.setxattr(project / NAMES[0], "security.capability", CAPABILITY)
+    (project / "src/large").write_bytes(rng.randbytes(300_000))
+    for _ in range(30):
+        edit(project / "src", rng)
+    image = await node.build(project, changed=frozenset({"src/large"}))
+    assert await other.build(project) == image
+    await node.build(project)
+    assert node.output.count("Using cache") == text.count("\n") - 1
+
+
+@pytest.mark.parametrize(("changed", "is_new"), [("src/new", True), ("srcs/new", False)])
+async def test_a_release_reads_each_file_once_and_writes_only_a_changed_directory(
+    nodes: list[Node], project: Path, monkeypatch: pytest.MonkeyPatch, changed: str, is_new: bool
+) -> None:
+    node = nodes[0]
+    await node.build(project)
+    (project / changed).parent.mkdir(exist_ok=True)
+    (project / changed).write_text("new")
+    walks = Mock(wraps=file_tree.walk)
+    writes = Mock(wraps=copy_instruction.write_copy_layer)
+    monkeypatch.setattr(copy_sources, "walk", walks)
+    monkeypatch.setattr(copy_instruction, "write_copy_layer", writes)
+    await node.build(project, changed=frozenset({changed}))
+    assert (walks.call_count, writes.called) == (1, is_new)
+    assert ("Using cache" in node.output) != is_new
 
 
 async def test_a_changed_line_adds_at_most_a_tenth_of_the_layer(

@@ -353,7 +353,7 @@ def build_tar_header(
     kind = stat.S_IFMT(info.st_mode)
     if kind == stat.S_IFREG:
         member.size = info.st_size
-        if not is_readable or _has_capability(fd):
+        if not is_readable or has_capability(fd):
             _add_capability(fd, member)
     elif kind == stat.S_IFDIR:
         member.type = tarfile.DIRTYPE
@@ -369,7 +369,7 @@ def build_tar_header(
     return member
 
 
-def _has_capability(fd: int) -> bool:
+def has_capability(fd: int) -> bool:
     try:
         return CAPABILITY in os.listxattr(fd)
     except OSError:  # the file system has no such attributes

@@ -10,6 +10,7 @@ from worker.images.tar.gzip_codec import ByteReader
 
 _CHUNK = 256 * 1024
 _HEADER = struct.Struct("100s48s8sc100x8s247x")  # name, numbers, checksum, type, magic
+_SIMPLE = (tarfile.REGTYPE, tarfile.DIRTYPE)
 _FIXED_SUM = sum(b" " * 8 + tarfile.POSIX_MAGIC)
 
 
@@ -55,7 +56,9 @@ def _read(content: ByteReader, size: int) -> Iterator[bytes]:
 
 def encode_header(member: tarfile.TarInfo) -> bytes:
     name = member.name
-    if member.type == tarfile.REGTYPE and isinstance(member.mtime, int) and name.isascii():
+    if member.type == tarfile.DIRTYPE and not name.endswith("/"):
+        name += "/"
+    if member.type in _SIMPLE and isinstance(member.mtime, int) and name.isascii():
         values = member.mode & 0o7777, member.uid, member.gid, member.size, member.mtime
         numbers, encoded = b"%07o\0%07o\0%07o\0%011o\0%011o\0" % values, name.encode()
         has_more = member.pax_headers or member.linkname or member.uname or member.gname

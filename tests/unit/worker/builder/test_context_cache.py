@@ -57,8 +57,8 @@ def as_built(directory: Path, found: ContextFingerprints) -> str:
 async def send(node: ContextCache, found: ContextFingerprints, key=KEY) -> tuple[str, int]:
     version, there = await node.list_fingerprints(key)
     body = b"".join(found.encode_changes(there, io.BytesIO()))
-    async with node.update(key, version, stream(body)) as directory:
-        return as_built(directory, found), len(body)
+    async with node.update(key, version, stream(body)) as context:
+        return as_built(context.files, found), len(body)
 
 
 def unpacked_anew(found: ContextFingerprints, directory: Path) -> str:
@@ -106,6 +106,41 @@ async def test_unchanged_files_are_sent_once_for_each_tenant(node, project):
     (project / "large").write_bytes(random.Random(1).randbytes(100_000))
     sizes = [(await send(node, scan(project), key))[1] for key in (KEY, KEY, ("ci", "app"))]
     assert [size > 1000 for size in sizes] == [True, False, True]
+
+
+async def test_an_edit_that_keeps_size_and_time_arrives_as_the_only_change(node, project):
+    async def changed() -> frozenset[str]:
+        version, there = await node.list_fingerprints(KEY)
+        body = b"".join(scan(project).encode_changes(there, io.BytesIO()))
+        async with node.update(KEY, version, stream(body)) as context:
+            assert (context.files / "a").read_text() == (project / "a").read_text()
+            return context.changed
+
+    for name in "abc":
+        (project / name).write_text("1")
+    assert await changed() == set()  # there is no version before
+    before = (project / "a").stat()
+    (project / "a").write_text("2")
+    os.utime(project / "a", ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert await changed() == {"a"}
+    (project / "b").rename(project / "d")
+    assert await changed() == {"b", "d"}
+    assert await changed() == set()
+
+
+def test_the_digests_of_files_are_those_of_earlier_releases(project):
+    """Otherwise an upgrade would build all images again, and without their cache."""
+    (project / "dir").mkdir()
+    for name, size in {"empty": 0, "dir/it's ü": 600, 'a"\udcff': 1, "large": 2_000_000}.items():
+        (project / name).write_bytes(b"x" * size)
+    (project / "second").hardlink_to(project / "dir/it's ü")
+    for path in project.rglob("*"):
+        path.chmod(0o775 if path.is_dir() else 0o644)
+    (project / "link").symlink_to("dir/it's ü")
+    found = scan(project)
+    assert found.digest == "b1c99d7110f5c3dffddab85f04463eebc39ee199f2e3cb636581cb185bfab19a"
+    key = as_built(project, found)
+    assert key == "f57dcd7fc7af2a0a8dd804ed6bce109f66dfd5ffe3d9bb7761383ab9347f7375"
 
 
 async def test_a_file_that_is_edited_after_the_scan_is_not_mistaken(node, project, tmp_path):

@@ -140,7 +140,7 @@ def test_error_names_a_file_that_disappears_during_a_build(
     """The error names the file, and does not blame the daemon that gets the files meanwhile."""
     (tmp_path / "Dockerfile").write_text("FROM scratch")
     walk = build_context._walk
-    monkeypatch.setattr(build_context, "_walk", lambda *given: [*walk(*given), "gone"])
+    monkeypatch.setattr(build_context, "_walk", lambda *given: [*walk(*given), ("gone", True)])
     chunks = build_context.archive_directory(tmp_path, "", io.BytesIO()).chunks
     with pytest.raises(CliError, match=f"cannot read {tmp_path}/gone: No such file"):
         list(chunks)

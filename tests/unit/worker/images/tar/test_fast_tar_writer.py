@@ -6,7 +6,7 @@ import tarfile
 from hypothesis import given
 from hypothesis import strategies as st
 
-from worker.images.tar.fast_tar_writer import FastTarWriter
+from worker.images.tar.fast_tar_writer import FastTarWriter, encode_header
 from worker.images.tar.tar_reader import iter_members, open_tar, read_member
 
 IDS = st.sampled_from([0, 1000, 8**7 - 1, 8**7])
@@ -39,3 +39,12 @@ def test_bytes_and_members_are_those_of_tarfile(files):
         for one, other in zip(iter_members(quick), slow, strict=True):
             assert all(getattr(one, name) == getattr(other, name) for name in FIELDS)
             assert b"".join(read_member(quick, one)) == slow.extractfile(other).read()
+
+
+@given(st.fixed_dictionaries({}, optional=FIELDS))
+def test_the_header_of_a_directory_is_that_of_tarfile(fields):
+    member = tarfile.TarInfo("directory")
+    member.type = tarfile.DIRTYPE
+    for name, value in fields.items():
+        setattr(member, name, value)
+    assert encode_header(member) == member.tobuf(tarfile.PAX_FORMAT, "utf-8", "surrogateescape")
