@@ -122,9 +122,10 @@ def _limit_problems(
         ways.insert(0, _set_limit("raise its limit", service, raised))
     elif node is not None:
         ways.append(_more_memory(node) + ", and then raise the limit")
-    first_kill = min(incident.start for incident, _ in events)
-    # No limit is sure to be enough.
-    ways = [*ways_back.of_failed_change(view, service, first_kill), *ways]
+    if not _has_raised_limit(service):  # going back would lower it again
+        first_kill = min(incident.start for incident, _ in events)
+        # No limit is sure to be enough.
+        ways = [*ways_back.of_failed_change(view, service, first_kill), *ways]
     problem = Problem.for_service(
         service,
         f"ran out of memory at its limit of {format_memory(limit)}",
@@ -307,6 +308,11 @@ def _span(seconds: float) -> str:
 
 def _memory_limit(spec: TaskSpec) -> int:
     return spec.resources.limits.memory_bytes if spec.resources and spec.resources.limits else 0
+
+
+def _has_raised_limit(service: Service) -> bool:
+    before = _memory_limit((service.previous_spec or service.spec).task_template)
+    return 0 < before < _memory_limit(service.spec.task_template)
 
 
 def _set_limit(action: str, service: Service, size: int) -> Words:

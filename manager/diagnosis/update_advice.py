@@ -45,11 +45,11 @@ def explain_paused_update(
         reasons += tuple(text for text in found.reasons if not text.startswith(quoted))
         ways = found.ways
     again = "if the cause is gone, try again: " + service_update_command(service, "--force")
-    if failed and (absent := _absent_dependency(view, service)):
-        # The earlier spec would fail without it, too.
-        way = f"fix {absent} first; see: " + command("why", absent)
-        return Advice((*reasons, f"{absent} has no running task"), (way, *ways))
     back = ways_back.of_update(view, service)
+    if failed and (absent := _absent_dependency(view, service)):
+        # The earlier spec probably fails without it, too. But the service may not need it at all.
+        way = f"fix {absent} first; see: " + command("why", absent)
+        return Advice((*reasons, f"{absent} has no running task"), (way, *ways, *back))
     if any(task.status.is_up for task in new) and not failed:
         return Advice(reasons, (*ways, again, *back))
     return Advice(reasons, (*ways, *back, again))  # nothing shows that another try would work

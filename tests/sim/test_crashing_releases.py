@@ -775,14 +775,14 @@ async def test_crashes_are_over_when_the_database_is_back(site, back_s, is_over)
 
 
 @pytest.mark.parametrize("is_back", [False, True])
-async def test_no_rollback_is_advised_while_the_database_is_away(site, is_back):
+async def test_the_rollback_comes_second_while_the_database_is_away(site, is_back):
     await site.deploy(1, labels={DEPENDS_ON: "s_db"})
     site.programs["jobs:2"] = Program(ends_s=1)
     await update_by_hand(site, 2)
     await asyncio.sleep(20)
     now = LoopClock().now()
     await record(site, IncidentKind.NO_TASK, "s_db", now, now if is_back else None)
-    assert bool(advised_rollbacks(site)) == is_back
+    assert advised_rollbacks(site) == {"shoal service rollback s_jobs"}
     assert service_findings(site)[0].remedy.startswith("fix s_db first") != is_back
 
 
@@ -813,8 +813,26 @@ async def test_a_release_that_is_killed_at_its_limit_is_first_told_to_go_back(
     spec, db = stack.services
     limited = replace(spec, task_template=replace(spec.task_template, resources=limits))
     await site.cluster.deploy(replace(stack, services=(limited, db)))
-    jobs = site.cluster.api.services.get("s_jobs")
     await asyncio.sleep(is_late)
+    commands = await advice_after_a_kill(site)
+    back = ["shoal stack rollback s"] * goes_back
+    assert commands[:-1] == [*back, "shoal service update --limit-memory 32M s_jobs"]
+
+
+async def test_a_limit_that_was_raised_too_little_is_raised_again(site):
+    low, higher = (ResourceRequirements(limits=Resources(memory_bytes=n << 20)) for n in (16, 32))
+    await site.deploy(1)
+    await update_by_hand(site, 1, resources=low)
+    await asyncio.sleep(3600)
+    site.programs["jobs:1"] = Program(ends_s=1)
+    await update_by_hand(site, 1, resources=higher)
+    await asyncio.sleep(20)
+    assert site.cluster.api.services.get("s_jobs").update_status.state == "paused"
+    assert (await advice_after_a_kill(site))[0] == "shoal service update --limit-memory 64M s_jobs"
+
+
+async def advice_after_a_kill(site):
+    jobs = site.cluster.api.services.get("s_jobs")
     now = LoopClock().now() - dt.timedelta(seconds=0.5)
     killed = site.cluster.store.view().find(Task, service_id=jobs.id)[-1]
     victim = Consumer(name="s_jobs", service_id=jobs.id, task_id=killed.id)
@@ -822,6 +840,4 @@ async def test_a_release_that_is_killed_at_its_limit_is_first_told_to_go_back(
     incident = Incident(id="n1.1", kind=IncidentKind.SHORTAGE, start=now, end=now)
     await site.cluster.put(replace(incident, subject=jobs.id, shortage=kill))
     [problem] = shortage_problems(ClusterSnapshot(site.cluster.store.view(), now))
-    commands = [part.text for part in problem.remedy_parts if part.command]
-    back = ["shoal stack rollback s"] * goes_back
-    assert commands[:-1] == [*back, "shoal service update --limit-memory 32M s_jobs"]
+    return [part.text for part in problem.remedy_parts if part.command]
