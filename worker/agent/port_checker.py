@@ -29,7 +29,7 @@ from common.protocol.port_checks import (
     TargetPorts,
     TriedPorts,
 )
-from worker.network import proc_net_sockets
+from worker.network import proc_net_sockets, socket_diag
 from worker.network.proc_net_sockets import SocketEntry
 from worker.network.sandbox.nft_rules import RESOLVER
 
@@ -70,8 +70,8 @@ def read_sockets(pid: int, ports: TargetPorts) -> Sockets:
 
 
 def read_listeners(pid: int, exposed: Collection[int]) -> Listeners:
-    """This function blocks, and raises OSError if the process has ended."""
-    sockets = proc_net_sockets.listening_sockets(Path(f"/proc/{pid}/net"))
+    """Call this in a thread of its own. Raises OSError if the process has ended."""
+    sockets = socket_diag.listening_sockets(pid)
     return Listeners(
         reachable=lasting((one.port for one in sockets if not one.address.is_loopback), exposed),
         on_loopback=lasting((one.port for one in sockets if one.address.is_loopback), exposed),
