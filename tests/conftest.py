@@ -18,6 +18,16 @@ def pytest_configure() -> None:
     gc.set_threshold(YOUNG_MAX)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Pause the garbage collector, because nearly all that is created here stays."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+
+
 def pytest_collection_finish() -> None:
     """Keep the garbage collector from searching modules and collected tests again and again."""
     freeze_gc()
