@@ -17,10 +17,12 @@ UNKNOWN = "§"  # stands for what is filled in at run time
 _ANY_WORDS = "…"
 _START = re.compile(r"(?<![\w./=@-])shoal (?!command\b)(?=[a-z-])")
 _WITHOUT_PROGRAM = re.compile(rf"`((?:{'|'.join(COMMANDS)}) [a-z-][^`]*)`")
+_MAY_BEGIN_COMMAND = re.compile(rf"""`({"|".join(COMMANDS)}|[{{"'])""")
 _END = re.compile(
     r"[`\n;)<]|[,.:?](\s|$|[\"'])| [.(|>&#]| \d>|  | (or|and|on|there|first|with|needs) "
 )
 _PLACEHOLDER = re.compile(rf"{UNKNOWN}|[A-Z]{{2}}|\b[A-Z]\b|[$…]")
+_WITHOUT_TEXT = (ast.Name, ast.expr_context, ast.Import, ast.ImportFrom)
 
 
 class Advised(NamedTuple):
@@ -30,12 +32,14 @@ class Advised(NamedTuple):
 
 
 def in_python(source: str) -> Iterator[Advised]:
+    has_remedies = "common.model.remedy" in source or "diagnosis.advice" in source
+    if not (has_remedies or "shoal" in source or _MAY_BEGIN_COMMAND.search(source)):
+        return  # parsing all files is slow
     tree = ast.parse(source)
     constants: dict[str, str] = {}
     for node in tree.body:
         if isinstance(node, ast.Assign):
             constants[last_name(node.targets[0])] = _text(node.value, constants)
-    has_remedies = "common.model.remedy" in source or "diagnosis.advice" in source
 
     def visit(node: ast.AST) -> Iterator[Advised]:
         match node:
@@ -53,6 +57,8 @@ def in_python(source: str) -> Iterator[Advised]:
             case ast.Constant(value=str()) | ast.JoinedStr():
                 yield from in_text(_text(node, constants), node.lineno)
         for child in ast.iter_child_nodes(node):
+            if isinstance(child, _WITHOUT_TEXT):
+                continue
             if not (isinstance(node, ast.JoinedStr) and isinstance(child, ast.Constant)):
                 yield from visit(child)
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.paths import ROOT
-from tests.unit.import_graph import OURS, import_statements, imports, sources
+from tests.unit.import_graph import OURS, import_statements, imports, outline, sources
 
 MAY_IMPORT = {
     "common": set(),
@@ -318,11 +318,10 @@ def test_modules_named_in_docstrings_and_comments_exist() -> None:
 @pytest.mark.parametrize("package", sorted(OURS))
 def test_constructors_and_other_functions_have_at_most_100_lines(package: str) -> None:
     too_long = [
-        f"{path.relative_to(ROOT)}: {node.name}"
+        f"{path.relative_to(ROOT)}: {name}"
         for path in sources(package)
-        for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        and node.end_lineno - node.lineno + 1 > 100
+        for name, length in outline(path).function_lengths
+        if length > 100
     ]
     assert not too_long
 

@@ -154,7 +154,8 @@ def written_labels():
         node.value
         for package in ("cli", "common", "manager", "node")
         for path in sources(package)
-        for node in ast.walk(ast.parse(path.read_text()))
+        if "shoal" in (source := path.read_text())  # parsing all files is slow
+        for node in ast.walk(ast.parse(source))
         if isinstance(node, ast.Constant) and isinstance(node.value, str)
     }
     labels = {text for text in texts if re.fullmatch(r"(x-)?shoal(\.[a-z_]+)+", text)}
