@@ -93,12 +93,12 @@ lint-and-unit-tests:
 	@$(MAKE) --jobs --keep-going lint unit-tests
 
 unit-tests: setup
-	$(PYTEST) -n auto --dist worksteal -m 'not extra_programs' tests/unit
+	$(PYTEST) -n auto --dist worksteal -m 'not extra_programs and not sweep' tests/unit
 
 main-tests: setup
 	$(PYTEST) -m 'not extra_programs' $(MAIN_TESTS)
 
-.PHONY: sim-and-real-time-tests sim-tests real-time-tests downloads-and-kernel-tests kernel-tests program-tests
+.PHONY: sim-and-real-time-tests sim-tests real-time-tests downloads-and-kernel-tests kernel-tests program-tests sweep-tests
 sim-and-real-time-tests: setup
 	@$(MAKE) --jobs --keep-going --output-sync sim-tests real-time-tests
 
@@ -109,7 +109,7 @@ sim-tests: setup
 	./tests/support/when_idle.sh $(PYTEST) --timeout 1800 --ignore=$(PROJECT_FINDER_TESTS) tests/sim
 
 real-time-tests:
-	@$(MAKE) --jobs=1 --keep-going --output-sync=none downloads-and-kernel-tests program-tests lab-tests
+	@$(MAKE) --jobs=1 --keep-going --output-sync=none downloads-and-kernel-tests program-tests sweep-tests lab-tests
 
 # Both mostly wait.
 downloads-and-kernel-tests:
@@ -121,6 +121,9 @@ kernel-tests: setup test-programs
 # What `make test` has left out
 program-tests:
 	$(PYTEST) -m extra_programs tests/unit $(MAIN_TESTS)
+
+sweep-tests: setup
+	$(PYTEST) -n auto --dist worksteal -m 'sweep and not extra_programs' tests/unit
 
 # A lab keeps about one core busy. The files start in the order of tests/integration/conftest.py, the longest first. In
 # the order of xdist, one worker would still be busy long after the others.

@@ -19,6 +19,7 @@ def seeds() -> range:
     return range(int(os.environ.get("INPUTS", 3 * fuzz.ROUND)))
 
 
+@pytest.mark.sweep
 @pytest.mark.filterwarnings("ignore::FutureWarning")  # of `re`, about a filter such as [a--z]
 @pytest.mark.parametrize("name", [os.environ["PARSER"]] if os.environ.get("PARSER") else PARSERS)
 def test_a_parser_withstands_mutations(name: str) -> None:

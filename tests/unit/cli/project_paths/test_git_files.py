@@ -71,6 +71,7 @@ def assert_as_git(top):
     return expected
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(40))
 def test_random_repositories(tmp_path, seed):
     rng = random.Random(seed)

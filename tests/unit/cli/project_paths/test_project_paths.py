@@ -158,6 +158,7 @@ def test_each_kind_of_path_is_the_same_from_every_checkout(cluster, ann, bob):
     assert not any(one.is_news for one in cluster.outcomes)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(40))
 def test_data_never_changes_its_place_and_all_files_arrive(cluster, tmp_path, seed):
     rng, places = random.Random(seed), {}

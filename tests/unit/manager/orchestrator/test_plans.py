@@ -204,6 +204,7 @@ cases = services().flatmap(
 QUICK = settings(max_examples=300, deadline=None)
 
 
+@pytest.mark.sweep
 @QUICK
 @given(cases)
 def test_repeated_plans_soon_change_nothing_more(case: tuple[Service, list[Task]]) -> None:
@@ -218,6 +219,7 @@ def test_repeated_plans_soon_change_nothing_more(case: tuple[Service, list[Task]
     assert task_plan.wake_at is None or task_plan.wake_at > NOW
 
 
+@pytest.mark.sweep
 @QUICK
 @given(cases)
 def test_without_an_update_a_second_pass_changes_nothing(case: tuple[Service, list[Task]]) -> None:
@@ -232,6 +234,7 @@ def test_without_an_update_a_second_pass_changes_nothing(case: tuple[Service, li
     assert second.wake_at is None or (first.wake_at is not None and first.wake_at <= second.wake_at)
 
 
+@pytest.mark.sweep
 @QUICK
 @given(cases, st.randoms(use_true_random=False))
 def test_a_plan_does_not_depend_on_the_order_of_the_tasks(

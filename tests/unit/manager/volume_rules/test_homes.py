@@ -575,6 +575,7 @@ async def test_no_remedy_removes_the_constraint_that_keeps_replicas_at_their_fil
     assert "remove the constraint" not in disks.why(web)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(12))
 async def test_no_sequence_of_commands_and_faults_loses_files(disks: Disks, seed: int) -> None:
     rng = random.Random(seed)

@@ -12,6 +12,7 @@ from tests.unit.manager.volume_operations.disks import NODES, Disks
 from tests.unit.manager.volume_operations.scenarios import data_of_release
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("release", ["0.2.0", "0.3.0"])
 @pytest.mark.parametrize("seed", range(12))
 async def test_no_task_moves_at_the_upgrade_or_at_its_next_update(disks, seed, release) -> None:

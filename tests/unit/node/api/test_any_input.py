@@ -81,6 +81,7 @@ def routes(app: web.Application) -> list[tuple[str, str]]:
     return sorted(found)
 
 
+@pytest.mark.sweep
 async def test_random_requests_never_cause_an_internal_server_error(
     client: tuple[aiohttp.ClientSession, web.Application], caplog: pytest.LogCaptureFixture
 ) -> None:

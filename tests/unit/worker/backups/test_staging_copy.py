@@ -159,6 +159,7 @@ def test_no_copy_is_kept_on_a_disk_without_room_to_spare(
     assert not copy.refill_pool()
 
 
+@pytest.mark.sweep
 def test_the_copy_equals_the_volume_in_the_last_pass(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -115,6 +115,7 @@ def test_files_and_directories_trade_places_despite_crashes(volume, seed):
         assert volume.contents() == project
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(60))
 def test_each_write_and_deletion_of_the_application_lasts_until_a_choice(volume, seed):
     rng = random.Random(seed)

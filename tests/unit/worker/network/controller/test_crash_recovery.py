@@ -108,6 +108,7 @@ async def restart_in_cluster(daemon: NetworkController) -> None:
     await daemon.close()
 
 
+@pytest.mark.sweep
 @pytest.mark.usefixtures("sockets")
 @pytest.mark.parametrize("scenario", [use_local_networks, use_cluster_networks, restart_in_cluster])
 async def test_a_daemon_killed_at_any_step_leaves_nothing_behind(
