@@ -20,6 +20,7 @@ from common.redaction import redact_credentials
 from common.wire import rpc
 from manager.ca import external
 from worker.builder import git_source, http_source
+from worker.images.registry import registry_client
 from worker.images.registry.registry_client import HttpSessions, RegistryConnection
 from worker.images.registry.registry_hosts import RegistryHost
 from worker.logdrivers.driver import parse_endpoint
@@ -91,7 +92,11 @@ async def refusing_server() -> AsyncIterator[str]:
 
 
 @pytest.mark.real_time
-async def test_the_password_of_a_proxy_is_in_no_error(tmp_path: Path) -> None:
+async def test_the_password_of_a_proxy_is_in_no_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(registry_client, "_FIRST_PAUSE_S", 0)
+
     async def pull() -> None:
         host = RegistryHost(name="registry.test", bases=("https://registry.test",))
         async with RegistryConnection(web, host, (), None).request("GET", "/v2/"):
