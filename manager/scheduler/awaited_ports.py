@@ -10,11 +10,17 @@ from manager.store.view import View
 
 def choose_awaited_ports(view: View, task: Task) -> tuple[int, ...]:
     """Return the value of `Task.awaited_ports` for a task that gets its node."""
-    if not boot_watch.is_watched(task):
+    service = view.get(Service, task.service_id) if boot_watch.is_watched(task) else None
+    # Most tasks are those of a new service, and a look at each one's slot takes a tenth longer.
+    if service is None or not _has_changed(service):
         return ()
     ports = _earlier_ports(view, task)
-    service = view.get(Service, task.service_id)
-    return _only_published(service, ports) if service and ports else ports
+    return _only_published(service, ports) if ports else ports
+
+
+def _has_changed(service: Service) -> bool:
+    """A service that has rolled itself back has no previous spec."""
+    return service.previous_spec is not None or service.update_status is not None
 
 
 def _only_published(service: Service, ports: tuple[int, ...]) -> tuple[int, ...]:

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from common.health.listening_ports import lasting
 from common.model.base import Version
+from common.model.service import UpdateStatus
 from common.model.task import ContainerSpec, PortConfig, Task, TaskState
 from manager.scheduler.awaited_ports import choose_awaited_ports
 from manager.verdicts.task_waits import closed_port_warnings
@@ -14,7 +15,7 @@ from tests.support import build
 from tests.support.fakes.counted_reads import count_reads
 from tests.support.fakes.memory_proposer import memory_store
 
-WEB = build.service("web")
+WEB = replace(build.service("web"), previous_spec=build.service("web", image="old").spec)
 
 
 def task(image, listening=None, *, awaited=(), slot=1):
@@ -91,7 +92,8 @@ async def test_a_task_awaits_what_its_slot_has_listened_at(earlier, expected):
     ],
 )
 async def test_visitors_of_a_published_port_wait_for_no_other_port(port, expected):
-    view = await view_with([task("old", (80, 9100))], build.service("web", ports=[port]))
+    service = replace(WEB, spec=build.service("web", ports=[port]).spec)
+    view = await view_with([task("old", (80, 9100))], service)
     assert choose_awaited_ports(view, task("new")) == expected
 
 
@@ -113,3 +115,11 @@ async def test_a_port_that_was_not_opened_again_is_named():
 
 def test_random_ports_and_those_of_debuggers_do_not_last():
     assert lasting([8080, 5005, 9229, 41234, 40000, 50051], {40000}) == (8080, 40000, 50051)
+
+
+@pytest.mark.parametrize(("state", "expected"), [(None, ()), ("rollback_started", (80,))])
+async def test_without_a_previous_spec_only_a_rollback_waits(state, expected):
+    status = state and UpdateStatus(state=state)
+    service = replace(WEB, previous_spec=None, update_status=status)
+    view = await view_with([task("new", (80,)), task("bad", awaited=(80,))], service)
+    assert choose_awaited_ports(view, task("new")) == expected
