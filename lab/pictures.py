@@ -5,6 +5,7 @@ Needs root, Debian's chromium, and the console's page (`make console`).
 
 import re
 import shutil
+import os
 import subprocess
 import sys
 import tempfile
@@ -26,6 +27,9 @@ VIEWS = {
     "service": "services/shop_web",
 }
 SIZE = {"width": 1200, "height": 800}
+_HEIGHTS = {"stack": 1250}  # of the pages that have more to show
+# A deployment has the name of its author in git, which does not belong in the manual.
+_NO_AUTHOR = {"GIT_CONFIG_COUNT": "1", "GIT_CONFIG_KEY_0": "user.name", "GIT_CONFIG_VALUE_0": ""}
 _SHOAL = (sys.executable, "-m", "cli.main")
 _SHOP = """
 services:
@@ -63,7 +67,8 @@ def _deploy(cluster: Cluster) -> None:
     first = cluster.machines[0]
 
     def shoal(*words: str, given: str = "") -> None:
-        subprocess.run([*_SHOAL, "-H", first.host, *words], input=given, text=True, check=True)
+        command = [*_SHOAL, "-H", first.host, *words]
+        subprocess.run(command, input=given, text=True, check=True, env=os.environ | _NO_AUTHOR)
 
     for machine in cluster.machines:
         machine.api.post("/images/web:1/tag", repo="db", tag="1")
@@ -95,6 +100,8 @@ def _console(host: str) -> Iterator[str]:
 
 
 def _take(page: Page, place: str, path: Path) -> None:
+    height = _HEIGHTS.get(path.stem, SIZE["height"])
+    page.set_viewport_size({"width": SIZE["width"], "height": height})
     page.evaluate("place => { location.hash = `#/${place}` }", place)
     page.get_by_role("heading", level=1).wait_for()
     page.wait_for_timeout(_SETTLE_MS)
