@@ -3,9 +3,9 @@
 Needs root, Debian's chromium, and the console's page (`make console`).
 """
 
+import os
 import re
 import shutil
-import os
 import subprocess
 import sys
 import tempfile
