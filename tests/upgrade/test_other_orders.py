@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from common.release_versions import FIRST
+from lab.api import wait_until
 from lab.machine import Machine
 from lab.release import COMMITS, LAST
 from lab.upgrade import PRESENT, Upgrade
@@ -41,6 +42,10 @@ def check(upgrade: Upgrade, written: dict[str, Any]) -> None:
         assert {key: found.get(key) for key in written} == written
 
 
+def labels(upgrade: Upgrade) -> dict[str, str]:
+    return upgrade.manager.api.get("/swarm")["Spec"]["Labels"]
+
+
 @pytest.mark.parametrize("first", ["leader", "worker"])
 def test_the_leader_or_the_workers_can_be_upgraded_first(old_cluster: Upgrade, first: str) -> None:
     *managers, worker = old_cluster.documented_order()
@@ -59,6 +64,9 @@ def test_a_cluster_of_the_first_release_gets_each_release_in_turn(old_cluster: U
         written = stored(old_cluster.manager)
         for machine in old_cluster.documented_order():
             old_cluster.change(machine, version)
+        if version == PRESENT:  # the `finish` of an earlier upgrade must not finalize this one
+            assert written["cluster"]["Spec"]["Labels"].pop("shoal.upgrade") == "finish"
+            wait_until(lambda: "shoal.upgrade" not in labels(old_cluster), "it is dropped", 30)
         check(old_cluster, written)
         old_cluster.finish()
         old_cluster.wait_running(3)
