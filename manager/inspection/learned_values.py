@@ -16,7 +16,7 @@ from manager.api.volume_homes import VolumeHomeInfo
 from manager.deployments.version_changes import recorded_databases
 from manager.inspection.decision import Decision, label_override
 from manager.routes import baselines
-from manager.scheduler.awaited_ports import choose_awaited_ports
+from manager.scheduler.awaited_ports import ports_after_a_change
 from manager.scheduler.task_sizes import TaskSize
 from manager.specs import local_volumes
 from manager.store.view import View
@@ -113,4 +113,4 @@ def _awaited_ports(view: View, tasks: Sequence[Task]) -> tuple[int, ...]:
     if task is None:
         return ()
     changed = replace(task.spec, force_update=task.spec.force_update + 1)
-    return choose_awaited_ports(view, replace(task, id="", spec=changed, spec_version=None))
+    return ports_after_a_change(view, replace(task, id="", spec=changed, spec_version=None))

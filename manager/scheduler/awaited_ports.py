@@ -10,12 +10,18 @@ from manager.store.view import View
 
 def choose_awaited_ports(view: View, task: Task) -> tuple[int, ...]:
     """Return the value of `Task.awaited_ports` for a task that gets its node."""
-    service = view.get(Service, task.service_id) if boot_watch.is_watched(task) else None
-    # Most tasks are those of a new service, and a look at each one's slot takes a tenth longer.
-    if service is None or not _has_changed(service):
+    service = view.get(Service, task.service_id)
+    # A new service awaits nothing, and a look at each task's slot would take a tenth longer.
+    return ports_after_a_change(view, task) if service and _has_changed(service) else ()
+
+
+def ports_after_a_change(view: View, task: Task) -> tuple[int, ...]:
+    """Return the ports that `task` has to open, given that its service has been changed."""
+    if not boot_watch.is_watched(task):
         return ()
     ports = _earlier_ports(view, task)
-    return _only_published(service, ports) if ports else ports
+    service = view.get(Service, task.service_id)
+    return _only_published(service, ports) if service and ports else ports
 
 
 def _has_changed(service: Service) -> bool:
