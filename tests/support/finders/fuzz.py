@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from common import legacy_messages
 from common.errors import ShoalError
 from tests.support.steps import steps
 
@@ -94,6 +95,8 @@ def guarded() -> Iterator[None]:
     def hang(*_: object) -> None:
         raise Hang(f"no result after {_HANG_S} s of CPU time")
 
+    # The first call compiles a table of patterns, which must not count against an input.
+    legacy_messages.task_reason("", "matches none")
     used = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
     limits = resource.getrlimit(resource.RLIMIT_AS)
     handler = signal.signal(signal.SIGVTALRM, hang)
