@@ -7,6 +7,7 @@ whose time grows with the square would seem to hang.
 
 import contextlib
 import random
+import re
 import resource
 import signal
 import tracemalloc
@@ -95,7 +96,10 @@ def guarded() -> Iterator[None]:
     def hang(*_: object) -> None:
         raise Hang(f"no result after {_HANG_S} s of CPU time")
 
-    # The first call compiles a table of patterns, which must not count against an input.
+    # Counts must not depend on earlier tests. So begin with empty caches, but compile the one long
+    # table of patterns, which would count against the first input.
+    re.purge()
+    legacy_messages.task_reason.cache_clear()
     legacy_messages.task_reason("", "matches none")
     used = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
     limits = resource.getrlimit(resource.RLIMIT_AS)
