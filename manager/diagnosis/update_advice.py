@@ -47,7 +47,7 @@ def explain_paused_update(
     again = "if the cause is gone, try again: " + service_update_command(service, "--force")
     back = ways_back.of_update(view, service)
     if failed and (absent := _absent_dependency(view, service)):
-        # The earlier spec probably fails without it, too. But the service may not need it at all.
+        # A rollback probably fails while that service is down, so it is advised last.
         way = f"fix {absent} first; see: " + command("why", absent)
         return Advice((*reasons, f"{absent} has no running task"), (way, *ways, *back))
     if any(task.status.is_up for task in new) and not failed:

@@ -1,4 +1,4 @@
-"""What a task with routes has to pass before its node reports that it runs.
+"""Readiness checks that a task with routes must pass before it is reported as running.
 
 Until then, it gets no requests. `worker/proxy/proxy_gate.py` has the checks.
 """

@@ -1,4 +1,4 @@
-"""The points in the life of a task's container at which other parts of the node can act.
+"""Lifecycle hooks of a task's container, for other parts of the node.
 
 The proxy and the files of projects use them, so the executor knows neither. `node/agent_factory.py`
 gives it the hooks.

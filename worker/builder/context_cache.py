@@ -43,7 +43,7 @@ class CachedContext(NamedTuple):
 
 
 class UpdatedContext(NamedTuple):
-    """`changed`: the paths that differ from those of the version before, if there is one."""
+    """A build context. `changed` has the paths that changed since its previous upload, if any."""
 
     files: Path
     changed: frozenset[str]

@@ -252,7 +252,7 @@ class StageBuilder:
             changed = self._shared.request.changed
             source = await run_in_thread(partial(copy_sources.changed_directory, root, do, changed))
             if source is not None:
-                # The cache will hardly have the step, so one pass gives both its key and its layer.
+                # A cache miss is likely, so compute the cache key and the layer in one pass.
                 hashed = EntryHash(with_owner=False)
                 parts = await self._write(path, do, [source], target, hashed)
                 files = await run_in_thread(partial(copy_sources.digest_with, source, do, hashed))

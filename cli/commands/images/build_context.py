@@ -231,7 +231,7 @@ def _walk(
 
 
 def _other(path: str, name: str) -> Iterator[Piece]:
-    """Yield the header of a link or directory. Sockets and the like are useless elsewhere."""
+    """Yield the tar header of a symlink or directory. Special files are left out."""
     info = os.lstat(path)
     mode, mtime = stat.S_IMODE(info.st_mode), int(info.st_mtime)
     if stat.S_ISLNK(info.st_mode):

@@ -73,7 +73,7 @@ def has_backups_off(view: View, volume: str) -> bool:
 
 
 def _databases(view: View, volume: str) -> set[DatabaseKind | None]:
-    """Return the servers with their data in `volume`. None stands for an unknown kind.
+    """Return the kinds of database that store data in `volume`. None is an unknown kind.
 
     Their backups may be off because of dumps elsewhere, which an empty one could even replace.
     """

@@ -37,4 +37,4 @@ class RouteSource(Protocol[Change_co]):
 
     @property
     def snapshot(self) -> Change_co:
-        """Return the whole table, as of the last `pop_change`."""
+        """Return the full route table, without the changes since the last `pop_change`."""
