@@ -6,7 +6,8 @@
     release   deploys changed lines as `bench.release` does; needs root, haproxy and sshd
 
 Both versions take turns. `scale` and `store` call the inside of the code, so each version runs its
-own copy of them. The exit code is 1 if a median is more than 1.15 times that of the release.
+own copy of them. They are one process each, and take their turns on one core, in the kernel's time
+slices. The exit code is 1 if a median is more than 1.15 times that of the release.
 """
 
 import argparse
@@ -20,6 +21,8 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -51,6 +54,7 @@ print(time.process_time() - began)
 SHOAL = "from cli.start import main; main()"
 
 Figures = dict[str, float]  # what was measured -> seconds of CPU time
+Measure = Callable[[Path], Figures]  # takes the directory of a version's code
 
 
 class Comparison(NamedTuple):
@@ -85,7 +89,7 @@ def compare(before: Sequence[Figures], now: Sequence[Figures]) -> list[Compariso
     return [Comparison(name, median(name, before), median(name, now)) for name in names]
 
 
-def in_turns(measure: Callable[[Path], Figures], old: Path, turns: int) -> list[Comparison]:
+def in_turns(measure: Measure, old: Path, turns: int) -> list[Comparison]:
     figures: dict[Path, list[Figures]] = {old: [], release.PRESENT: []}
     order = list(figures)
     for _ in range(turns):
@@ -95,12 +99,26 @@ def in_turns(measure: Callable[[Path], Figures], old: Path, turns: int) -> list[
     return compare(figures[old], figures[release.PRESENT])
 
 
-def scale(code: Path) -> Figures:
-    figures = {}
-    for what, case in SCALE_CASES.items():
-        said = _python(code, "-m", "bench.scale", "--here", *case.split())
-        figures[what] = sum(map(float, re.findall(r"([\d.]+) s CPU", said)))
-    return figures
+def on_one_core(measure: Measure, old: Path, turns: int) -> list[Comparison]:
+    """Measure both versions at once.
+
+    On a shared host, the same work takes a third more or less CPU time from one minute to the
+    next. Processes that share a core meet the same speed.
+    """
+    core = max(os.sched_getaffinity(0))
+
+    def pinned(code: Path) -> Figures:
+        os.sched_setaffinity(0, {core})  # only this thread, and the processes that it starts
+        return measure(code)
+
+    with ThreadPoolExecutor(2) as threads:
+        pairs = [list(threads.map(pinned, (old, release.PRESENT))) for _ in range(turns)]
+    return compare([before for before, _ in pairs], [now for _, now in pairs])
+
+
+def scale(what: str, code: Path) -> Figures:
+    said = _python(code, "-m", "bench.scale", "--here", *SCALE_CASES[what].split())
+    return {what: sum(map(float, re.findall(r"([\d.]+) s CPU", said)))}
 
 
 def store(code: Path) -> Figures:
@@ -139,7 +157,12 @@ def small_release(code: Path) -> Figures:
     return {"daemons: two changed lines": daemons, "stack deploy": commands}
 
 
-PARTS = {"scale": scale, "store": store, "main-job": main_job, "release": small_release}
+PARTS = {
+    "scale": [partial(on_one_core, partial(scale, what)) for what in SCALE_CASES],
+    "store": [partial(on_one_core, store)],
+    "main-job": [partial(in_turns, main_job)],
+    "release": [partial(in_turns, small_release)],
+}
 NEED_ROOT = ("main-job", "release")
 
 
@@ -213,7 +236,8 @@ def main() -> None:
         title = f"seconds of CPU time, median of {args.turns}"
         print(f"{title:<44}{args.release[:10]:>10}{'now':>8}{'ratio':>8}", flush=True)
         for part in args.parts:
-            for row in in_turns(PARTS[part], old, args.turns):
+            rows = (row for run in PARTS[part] for row in run(old, args.turns))
+            for row in rows:
                 line = (
                     f"{part:<10}{row.what:<34}{row.before:>10.2f}{row.now:>8.2f}{row.ratio:>8.2f}"
                 )

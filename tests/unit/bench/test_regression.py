@@ -1,10 +1,12 @@
 """Tests how bench.regression decides that today's code is slower."""
 
+import os
+import threading
 from pathlib import Path
 
 import pytest
 
-from bench.regression import Comparison, compare, in_turns
+from bench.regression import Comparison, compare, in_turns, on_one_core
 from lab.release import PRESENT
 
 
@@ -60,3 +62,17 @@ def test_the_versions_take_turns_at_going_first():
 
     assert in_turns(measure, old, 3) == [Comparison("update", 1, 2)]
     assert order == [old, PRESENT, PRESENT, old, old, PRESENT]
+
+
+def test_versions_that_share_a_core_run_at_once_and_leave_the_caller_its_cores():
+    old, both_run, cores = Path("old"), threading.Barrier(2, timeout=60), []
+    own_cores = os.sched_getaffinity(0)
+
+    def measure(code):
+        both_run.wait()
+        cores.append(os.sched_getaffinity(0))
+        return {"update": 1 if code == old else 2}
+
+    assert on_one_core(measure, old, 3) == [Comparison("update", 1, 2)]
+    assert cores == [{max(own_cores)}] * 6
+    assert os.sched_getaffinity(0) == own_cores
