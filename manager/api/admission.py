@@ -114,18 +114,19 @@ def resolve_spec(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSp
     Fields for which Docker always shows a value get their defaults. The first route also creates
     the proxy and its network.
     """
-    validation.check_nodes_support(view, spec, view.get(Service, service_id))
+    old = view.get(Service, service_id)
+    validation.check_nodes_support(view, spec, old)
     version_changes.check_label_supported(view, spec)
     validation.check_publish_label(spec, _earlier_specs(view, spec, service_id))
-    validation.check_secrets_visible(view, spec, view.get(Service, service_id))
+    validation.check_secrets_visible(view, spec, old)
     spec = secret_versions.with_current_versions(view, spec, service_id)
-    spec = restricted_images.mark_restricted_image(view, spec, view.get(Service, service_id))
+    spec = restricted_images.mark_restricted_image(view, spec, old)
     wanted = spec.task_template.networks or spec.networks
     validate.networks(wanted)
-    networks = _resolve_networks(view, wanted, view.get(Service, service_id))
+    networks = _resolve_networks(view, wanted, old)
     if defaults.endpoint_ports(spec) and any(attachment.target == HOST for attachment in networks):
         raise Invalid("a service on network host uses the node's ports directly: publish none")
-    networks = proxy_service.sync_proxy_network(view, spec, networks, view.get(Service, service_id))
+    networks = proxy_service.sync_proxy_network(view, spec, networks, old)
     if extension_labels.ROUTE in spec.labels and proxy_service.find(view) is None:
         _put_proxy(view)
     default_order = "" if defaults.starts_first_by_default(spec) else "stop-first"

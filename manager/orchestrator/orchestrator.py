@@ -549,5 +549,7 @@ def _wanted(service: Service) -> tuple[object, ...]:
 
 
 def context_with_service(context: ServiceContext, service: Service) -> ServiceContext:
-    """Return a copy of `context` with the changed `service`."""
+    """Return `context` with `service`, which may have changed."""
+    if service is context.service:
+        return context
     return dataclasses.replace(context, service=service)

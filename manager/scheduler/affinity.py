@@ -135,6 +135,8 @@ class Affinities:
 
 def _read(service: Service) -> _SpecRules | None:
     found = extensions.parse_stored(service.spec)
+    if not any((found.near, found.apart, found.near_preferred, found.apart_preferred, found.pack)):
+        return None
 
     def read(affinities: Iterable[ServiceAffinity], *, apart: bool) -> tuple[_SpecRule, ...]:
         return tuple(
@@ -148,7 +150,7 @@ def _read(service: Service) -> _SpecRules | None:
 
     must = read(found.near, apart=False) + read(found.apart, apart=True)
     should = read(found.near_preferred, apart=False) + read(found.apart_preferred, apart=True)
-    return _SpecRules(must, should, found.pack) if must or should or found.pack else None
+    return _SpecRules(must, should, found.pack)
 
 
 def _named(found: _SpecRules) -> dict[str, None]:
