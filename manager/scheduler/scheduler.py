@@ -87,12 +87,12 @@ class Scheduler:
         self,
         reports: ResourceReports | None = None,
         *,
-        stacks: StackRules | None = None,
+        stacks: StackRules,
         polls: bool = True,
     ) -> None:
         """Without `polls`, `reports` never change, as in a dry run."""
         self._reports = reports
-        self._stacks = stacks or StackRules()
+        self._stacks = stacks
         self._polls = polls
         self._poll_at: dt.datetime | None = None
         self._outgoing: dict[str, int] = {}  # `outgoing_memory` by node id, for one pass

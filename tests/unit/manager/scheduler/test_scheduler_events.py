@@ -18,6 +18,7 @@ from manager import leader_loops
 from manager.control.chunked_iteration import exhaust_iterator
 from manager.scheduler.nodeset import NodeSet
 from manager.scheduler.scheduler import Scheduler
+from manager.scheduler.stack_rules import StackRules
 from manager.store.store import Tx
 from tests.support import build
 from tests.support.fakes.memory_proposer import LoopClock, memory_store
@@ -25,6 +26,10 @@ from tests.support.simulation.loops import Loops
 
 S = TaskState
 STEPS = 100
+
+
+def swarm_scheduler() -> Scheduler:
+    return Scheduler(stacks=StackRules())
 
 
 def records_of(nodes: NodeSet) -> dict[str, tuple[object, ...]]:
@@ -44,7 +49,7 @@ def records_of(nodes: NodeSet) -> dict[str, tuple[object, ...]]:
 @pytest.mark.parametrize("seed", range(3))
 async def test_the_schedulers_records_always_equal_those_of_a_new_leader(seed: int) -> None:
     """Other loops may change a task while it is being assigned."""
-    rng, store, scheduler = random.Random(seed), memory_store(), Scheduler()
+    rng, store, scheduler = random.Random(seed), memory_store(), swarm_scheduler()
     loops = Loops(store, scheduler)
     web = build.service("web", memory=build.GIB)
 
@@ -76,14 +81,14 @@ async def test_the_schedulers_records_always_equal_those_of_a_new_leader(seed: i
             await store.update(lambda tx: scheduler.reconcile(tx, LoopClock().now()))
         if rng.random() < 0.3:
             await loops.settle()
-            new = Scheduler()
+            new = swarm_scheduler()
             exhaust_iterator(new.load_state(store.view()))
             assert records_of(scheduler.nodes) == records_of(new.nodes)
 
 
 async def test_a_task_that_needs_only_a_node_is_created_with_its_node() -> None:
     """This saves a write. Tasks that fit nowhere wait."""
-    store, scheduler, ids = memory_store(), Scheduler(), IdGenerator(random.Random(1))
+    store, scheduler, ids = memory_store(), swarm_scheduler(), IdGenerator(random.Random(1))
     loops = Loops(store, *leader_loops.service_loops(ids, scheduler))
     await store.update(lambda tx: tx.put(build.node("n1", memory=2 * build.GIB)))
     await loops.settle()
@@ -98,7 +103,7 @@ async def test_a_task_that_needs_only_a_node_is_created_with_its_node() -> None:
 
 
 async def test_a_task_gets_its_addresses_and_its_node_in_the_same_write() -> None:
-    store, scheduler, ids = memory_store(), Scheduler(), IdGenerator(random.Random(1))
+    store, scheduler, ids = memory_store(), swarm_scheduler(), IdGenerator(random.Random(1))
     loops = Loops(store, *leader_loops.service_loops(ids, scheduler))
     net = build.network("net")
     await store.update(lambda tx: [tx.put(build.node("n1")), tx.put(net)])
@@ -115,7 +120,7 @@ async def test_a_task_gets_its_addresses_and_its_node_in_the_same_write() -> Non
 
 async def test_no_task_is_assigned_to_a_node_with_unread_changes() -> None:
     """The node may be down."""
-    store, scheduler = memory_store(), Scheduler()
+    store, scheduler = memory_store(), swarm_scheduler()
     loops = Loops(store, scheduler)
     await store.update(lambda tx: tx.put(build.node("n1")))
     await loops.settle()
@@ -130,7 +135,7 @@ async def test_no_task_is_assigned_to_a_node_with_unread_changes() -> None:
 
 
 async def test_a_new_scheduler_assigns_no_tasks_before_all_data_is_read() -> None:
-    store, scheduler = memory_store(), Scheduler()
+    store, scheduler = memory_store(), swarm_scheduler()
     await store.update(lambda tx: tx.put(build.node("n1")))
     new, now = build.task(build.service("web"), state=S.PENDING), LoopClock().now()
     for _ in scheduler.load_state(store.view()):
@@ -144,7 +149,7 @@ def state_of(object: Object) -> TaskState | None:
 
 @pytest.mark.parametrize("unread", ["the home has connected", "the old task has ended"])
 async def test_a_task_does_not_leave_its_volume_because_of_an_unread_event(unread: str) -> None:
-    store, scheduler = memory_store(), Scheduler()
+    store, scheduler = memory_store(), swarm_scheduler()
     loops = Loops(store, scheduler)
     data = ContainerSpec(image="db:1", mounts=(Mount(type="volume", source="d", target="/d"),))
     labels = {"shoal.volumes": "anywhere"}
