@@ -2,7 +2,7 @@
 
 import contextlib
 import functools
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple
 
 import click
@@ -108,15 +108,7 @@ def load_stack(
         source = None
         if options.images_from is not None:
             source = promotion.fetch_source(client, options.images_from, project.name)
-        choices = pipeline.Choices(
-            content=checkout.options,
-            docker_socket=options.docker_socket,
-            path_flags=options.path_flags,
-            keep_files=options.keep_files,
-            volume_renames=options.volume_renames,
-            conflict_choices=options.conflict_choices,
-            prebuilt=source.built_services(project.name) if source else None,
-        )
+        choices = _choices(checkout, options, source)
         may_recall = recalls_keep_env and not options.chooses_variables
         if may_recall and kept_variables.is_remembered(checkout):
             if names := kept_variables.refused_names(client, checkout, choices):
@@ -139,15 +131,7 @@ def load_stack(
         for variable in options.reset_env:
             check_reset_variable(checkout, variable)
         built = stack.builds if source is None else {}
-        losses = []
-        if not options.overwrite_env:
-            losses = checkout_losses.find_losses(checkout, stack.spec, built)
-        doubts = checkout_losses.find_doubts(checkout, options.given, stack.spec, built, losses)
-        fmt.show_warnings({"Warnings": list(checkout_losses.dropped_file_warnings(checkout))})
-        for note in checkout_losses.shell_over_file_notes(checkout):
-            _note(note)
-        for note in checkout_losses.shell_only_notes(checkout):
-            _note_once(notes, note)
+        losses, doubts = _review_checkout(checkout, options, stack, built, notes)
     stack_env_checks.report_stored_values(project, notes, quiet=quiet and not is_plan)
     if not quiet:
         for line in stack.lines:
@@ -173,6 +157,40 @@ def load_stack(
     if options.overwrite_env and deployed.checks_losses:
         request["OverwriteEnv"] = True
     return LoadedStack(checkout, stack, request, losses, doubts, notes.digests, source)
+
+
+def _choices(
+    checkout: Checkout, options: ProjectOptions, source: promotion.SourceStack | None
+) -> pipeline.Choices:
+    return pipeline.Choices(
+        content=checkout.options,
+        docker_socket=options.docker_socket,
+        path_flags=options.path_flags,
+        keep_files=options.keep_files,
+        volume_renames=options.volume_renames,
+        conflict_choices=options.conflict_choices,
+        prebuilt=source.built_services(checkout.project.name) if source else None,
+    )
+
+
+def _review_checkout(
+    checkout: Checkout,
+    options: ProjectOptions,
+    stack: pipeline.PreparedStack,
+    built: Collection[str],
+    notes: ShownNotes,
+) -> tuple[list[Loss], list[Loss]]:
+    """Return the losses and the doubts that only the checkout shows, and print its warnings."""
+    losses = []
+    if not options.overwrite_env:
+        losses = checkout_losses.find_losses(checkout, stack.spec, built)
+    doubts = checkout_losses.find_doubts(checkout, options.given, stack.spec, built, losses)
+    fmt.show_warnings({"Warnings": list(checkout_losses.dropped_file_warnings(checkout))})
+    for note in checkout_losses.shell_over_file_notes(checkout):
+        _note(note)
+    for note in checkout_losses.shell_only_notes(checkout):
+        _note_once(notes, note)
+    return losses, doubts
 
 
 def render_files(name: str | None, given: GivenOptions, *, verbose: bool) -> str:
