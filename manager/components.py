@@ -51,13 +51,13 @@ from manager.raft.node import RaftNode
 from manager.routes.monitor import RouteMonitor
 from manager.routes.route_table import RouteTable
 from manager.scheduler.scheduler import Scheduler
+from manager.stack_expirer import StackExpirer
 from manager.store.store import Store
 from manager.verdicts.port_checks import PortChecks
 from manager.verdicts.route_checks import RouteChecks
 from manager.volume_operations.abandoned_copies import AbandonedCopies
 from manager.volume_operations.reverts import VolumeReverts
 from manager.volume_operations.sizes import VolumeSizeRecorder
-from manager.volume_operations.stack_expirer import StackExpirer
 from manager.volume_operations.stack_ownership import VolumeOwnerReconciler
 from manager.volume_operations.volume_moves import VolumeMoves
 

@@ -68,6 +68,7 @@ PLATFORM = [
     "manager.inspection",
     "manager.queries.held_specs",
     "manager.queries.stacks",
+    "manager.stack_expirer",
     "manager.verdicts",
     # projects
     "common.compose",

@@ -14,7 +14,7 @@ from common.model.stack import StackSpec
 from common.model.task import ContainerStatus
 from common.version import VERSION
 from common.volumes import anonymous_volumes
-from manager.volume_operations.stack_expirer import StackExpirer
+from manager.stack_expirer import StackExpirer
 from tests.support import build
 from tests.support.finders.volume_finder.cluster import Cluster
 from tests.support.finders.volume_finder.commands import Commands

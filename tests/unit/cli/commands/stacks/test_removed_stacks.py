@@ -13,9 +13,9 @@ from common.model.node import Node, VolumeInventory
 from common.model.service import Service
 from common.model.stack import Stack
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord
+from manager import stack_expirer
 from manager.deployments.garbage_collector import PAUSE, GarbageCollector
 from manager.history.timeline import KINDS, Timeline
-from manager.volume_operations import stack_expirer
 from tests.support.team import running_team
 
 COMPOSE = """

@@ -18,7 +18,7 @@ from common.model.volume import CopyState, VolumeCopy, VolumeRecord
 from common.protocol.local_volumes import REMOVE, VolumeReply
 from manager.api.stacks import Stacks
 from manager.deployments import expiry
-from manager.volume_operations.stack_expirer import StackExpirer
+from manager.stack_expirer import StackExpirer
 from tests.support import build
 from tests.support.fakes.memory_proposer import LoopClock, memory_store
 
