@@ -31,6 +31,17 @@ from lab.vm.vm_machine import VirtualMachine
 HOST = "shop.test"
 _PORT = 8081  # the shop's usual port is that of the scenario's service
 _PAUSE_S = 0.1  # time between two requests of a visitor
+# The program `shoal`. Its deadlines for joins are those for real machines, and no flag sets them.
+_PATIENT_SHOAL = """
+import sys
+from cli.machines import cluster_join
+from cli.main import main
+
+sys.argv[0] = "shoal"
+cluster_join.WAIT_S *= {patience}
+cluster_join.PROBE_S *= {patience}
+main()
+"""
 
 
 class FirstDay:
@@ -177,7 +188,8 @@ class FirstDay:
         # The forwarded socket: with ssh://, each request would start Python on the machine.
         variables += [f"SHOAL_HOST={self._cluster.machines[0].host}"]
         variables += [f"SHOP_HOST={HOST}", f"SHOP_PORT={_PORT}"]
-        command = ["env", *variables, sys.executable, "-m", "cli.main", *words]
+        program = _PATIENT_SHOAL.format(patience=patience())
+        command = ["env", *variables, sys.executable, "-c", program, *words]
         entered = self._cluster.switch.enter(command, PROJECT)
         if subprocess.run(entered, input=given.encode(), check=False).returncode:
             raise LabError(f"shoal {shlex.join(words)} failed")
