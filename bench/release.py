@@ -355,9 +355,9 @@ def measure_growth(times: int) -> bool:
     print(f"median of {times}, seconds until {FIRST}")
     for count, taken in seconds.items():
         print(f"{count:>7,} files {taken:6.2f}   only to read them once: {reading_s[count]:.2f}")
-    floor = seconds[FEW] + 2 * (reading_s[MANY] - reading_s[FEW])
+    floor = seconds[FEW] + reading_s[MANY] - reading_s[FEW]
     print(f"ratio {seconds[MANY] / seconds[FEW]:.2f}")
-    print(f"floor {floor / seconds[FEW]:.2f}, if the command and the manager each read all files")
+    print(f"floor {floor / seconds[FEW]:.2f}, if the command only read and hashed all files")
     print(f"load average {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
     return has_failed
 

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from pathlib import Path
 from typing import NamedTuple, Protocol
 
 import msgspec
@@ -95,6 +96,22 @@ class BuildTenant(NamedTuple):
     needs_registry: Callable[[str], bool]
 
 
+class KeptContext(NamedTuple):
+    """A build context that stays on the node, after an upload of its changes.
+
+    - `changed`: the paths that differ from those of the upload before.
+    - `written`: those, and the paths that were sent again. A build may delete these.
+    - `indexes`: a directory for what this build notes about the files (`copy_index.py`).
+    - `earlier_indexes`: that of the upload before; it may not exist.
+    """
+
+    files: Path
+    changed: frozenset[str]
+    written: frozenset[str]
+    indexes: Path
+    earlier_indexes: Path
+
+
 class BuildRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request for a build.
 
@@ -117,7 +134,7 @@ class BuildRequest(msgspec.Struct, frozen=True, kw_only=True):
     service: str = ""  # the service of a stack for which the image is
     kept_as: str = ""  # the client sends only changes to the context with this name
     kept_version: str = ""
-    changed: frozenset[str] = frozenset()  # the paths that differ from those of `kept_version`
+    kept: KeptContext | None = None  # that context, once the node has applied the changes
     names: tuple[Reference, ...] = ()
     arguments: Mapping[str, str | None] = {}
     labels: Mapping[str, str] = {}

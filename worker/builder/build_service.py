@@ -184,7 +184,7 @@ class BuildService:
             key = request.user, request.kept_as
             async with self.contexts.update(key, request.kept_version, chunks) as context:
                 used.add(context.files.parent.name)
-                informed = msgspec.structs.replace(request, changed=context.changed)
+                informed = msgspec.structs.replace(request, kept=context)
                 return await builder.build(informed, context.files, report, used)
 
         self._last_builds.forget_removed(self._images.records())

@@ -20,6 +20,7 @@ from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.disk.remove_tree import remove_tree
 from common.errors import Conflict, Invalid
+from worker.builder.build_request import KeptContext
 from worker.engine.filesystem.rootfs import DIRECTORY, open_in_root
 from worker.engine.filesystem.tar_extractor import FileOwner, unpack
 from worker.engine.filesystem.tar_pipe import stream_to_thread
@@ -36,17 +37,10 @@ class ContextChanges(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class CachedContext(NamedTuple):
-    """`directory` has `files` and `index`. Its name is the version, and changes with each build."""
+    """`directory` has `files` and indexes. Its name is the version, and changes with each build."""
 
     directory: Path
     used: float
-
-
-class UpdatedContext(NamedTuple):
-    """A build context. `changed` has the paths that changed since its previous upload, if any."""
-
-    files: Path
-    changed: frozenset[str]
 
 
 class ContextCache:
@@ -67,7 +61,7 @@ class ContextCache:
     @contextlib.asynccontextmanager
     async def update(
         self, key: Key, version: str, chunks: AsyncIterator[bytes]
-    ) -> AsyncIterator[UpdatedContext]:
+    ) -> AsyncIterator[KeptContext]:
         """Yield a context with the files of `version` and the changes in `chunks`.
 
         Raises Conflict if that version is gone, and Invalid, Unavailable and OSError.
@@ -79,12 +73,12 @@ class ContextCache:
             self.kept[key].directory.rename(directory)  # no other build may take it meanwhile
             del self.kept[key]
         try:
-            changed = await stream_to_thread(chunks, partial(_apply, directory))
+            context = await stream_to_thread(chunks, partial(_apply, directory))
         except BaseException:
             await run_in_thread_shielded(remove_tree, directory)
             raise
         try:
-            yield UpdatedContext(directory / "files", changed if version else frozenset())
+            yield context if version else context._replace(changed=frozenset())
         finally:
             old = self.kept.pop(key, None)
             if len(self.kept) >= KEPT_MAX:
@@ -107,8 +101,8 @@ def _index(directory: Path) -> dict[str, str]:
     return msgspec.json.decode((directory / "index").read_bytes(), type=dict[str, str])
 
 
-def _apply(directory: Path, source: IO[bytes]) -> frozenset[str]:
-    """Change the files and the index, and return the paths whose fingerprints have changed."""
+def _apply(directory: Path, source: IO[bytes]) -> KeptContext:
+    """Change the files and the index."""
     try:
         changes = msgspec.json.decode(source.readline(_INDEX_MAX), type=ContextChanges)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -120,6 +114,13 @@ def _apply(directory: Path, source: IO[bytes]) -> frozenset[str]:
     # Some files, such as the Dockerfile, are sent each time.
     before = {one: index[one] for one in (*changes.removed, *changes.added) if one in index}
     changed = frozenset(path for _, path in before.items() ^ changes.added.items())
+    written = frozenset((*before.values(), *changes.added.values()))
+    context = KeptContext(files, changed, written, directory / "copies", directory / "old-copies")
+    # An older index would miss the changes of the upload in between.
+    remove_tree(context.earlier_indexes)
+    with contextlib.suppress(FileNotFoundError):
+        context.indexes.rename(context.earlier_indexes)
+    context.indexes.mkdir()
     root = os.open(files, DIRECTORY)
     try:
         for path in sorted((index.pop(one, "") for one in changes.removed), reverse=True):
@@ -130,7 +131,7 @@ def _apply(directory: Path, source: IO[bytes]) -> frozenset[str]:
     if len(text := msgspec.json.encode(index | changes.added)) > _INDEX_MAX:
         raise Invalid("the build context has too many files to be kept")
     (directory / "index").write_bytes(text)
-    return changed
+    return context
 
 
 def _remove(root: int, path: str) -> None:

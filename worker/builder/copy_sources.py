@@ -10,7 +10,7 @@ a pattern that selects files in this directory, as --exclude deselects them.
 import contextlib
 import itertools
 import posixpath
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 
@@ -24,13 +24,13 @@ from worker.builder.context_paths import (
     overlaps_other_paths,
 )
 from worker.builder.file_tree import (
-    EntryHash,
     FileEntry,
     exists,
     glob_paths,
     hash_entries,
     is_directory,
     open_entry,
+    relative_path_of_fd,
     walk,
 )
 from worker.builder.http_source import is_url
@@ -43,6 +43,7 @@ class CopySource(msgspec.Struct, frozen=True, kw_only=True):
 
     `only`: the pattern for the files to copy from a directory; "" for all. `packed`: whether to
     unpack the file if it is an archive. `revision`: stands for the files in the cache key.
+    `visit`: chooses among the paths of a whole directory; see `walk`.
     """
 
     root: int
@@ -50,6 +51,7 @@ class CopySource(msgspec.Struct, frozen=True, kw_only=True):
     only: str = ""
     packed: bool = False
     revision: str = ""
+    visit: Callable[[str], bool] | None = None
 
     @property
     def name(self) -> str:
@@ -76,24 +78,26 @@ def select_sources(
         raise Invalid(str(error)) from error
 
 
-def changed_directory(root: int, do: Copy, changed: Iterable[str]) -> CopySource | None:
-    """Return the source of a COPY or ADD, if that is one whole directory with a `changed` path."""
+def whole_directory(root: int, do: Copy) -> CopySource | None:
+    """Return the source of a COPY or ADD, if that is one whole directory, and behind no link."""
     if len(do.sources) != 1 or do.stage or do.inline or do.exclude or do.parents or do.checksum:
         return None
     [text] = do.sources
     path = clean_path(text)
     if is_url(text) or is_glob(path) or "\\" in path:
         return None
-    inside = f"{path}/" if path else ""
-    if not any(one.startswith(inside) for one in changed) or not is_directory(root, path):
+    if not is_directory(root, path):
         return None
+    with open_entry(root, path) as top:
+        if relative_path_of_fd(root, top.fd) != path:
+            return None
     [source] = _find(root, do, text, list)
     return source
 
 
-def digest_with(source: CopySource, do: Copy, files: EntryHash) -> str:
+def digest_with(source: CopySource, do: Copy, files: str) -> str:
     """Return the digest of `select_sources` for one source whose files are hashed already."""
-    return _digest([msgspec.structs.replace(source, revision=files.hexdigest())], do)
+    return _digest([msgspec.structs.replace(source, revision=files)], do)
 
 
 def _find(root: int, do: Copy, text: str, used: Used) -> list[CopySource]:
@@ -169,7 +173,7 @@ def walk_source(source: CopySource, top: FileEntry, do: Copy) -> Iterator[FileEn
         return
     yield top
     if not source.only and not do.exclude:  # the usual case, which is much quicker this way
-        yield from itertools.islice(walk(top), 1, None)
+        yield from itertools.islice(walk(top, source.visit), 1, None)
         return
     only = _Pattern(source.only)
 

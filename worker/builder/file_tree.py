@@ -148,7 +148,7 @@ def relative_path_of_fd(root: int, fd: int) -> str:
     return path_in_container(fd).removeprefix(path_in_container(root).rstrip("/")).strip("/")
 
 
-def walk(top: FileEntry, visit: Callable[[str], bool] = lambda path: True) -> Iterator[FileEntry]:
+def walk(top: FileEntry, visit: Callable[[str], bool] | None = None) -> Iterator[FileEntry]:
     """Yield `top` and everything under it, directories before their content.
 
     Whiteouts are left out, and so are the paths that `visit` refuses, with their content. The
@@ -159,7 +159,9 @@ def walk(top: FileEntry, visit: Callable[[str], bool] = lambda path: True) -> It
         yield from _below(top, visit, 0)
 
 
-def _below(directory: FileEntry, visit: Callable[[str], bool], depth: int) -> Iterator[FileEntry]:
+def _below(
+    directory: FileEntry, visit: Callable[[str], bool] | None, depth: int
+) -> Iterator[FileEntry]:
     if depth > _MAX_DEPTH:
         raise Invalid(f"{directory.path[:80]}… is more than {_MAX_DEPTH} directories deep")
     listing = os.open(".", DIRECTORY | os.O_CLOEXEC, dir_fd=directory.fd)
@@ -169,7 +171,7 @@ def _below(directory: FileEntry, visit: Callable[[str], bool], depth: int) -> It
         above = f"{directory.path}/" if directory.path else ""
         for name, is_regular in sorted(kinds):
             path = above + name
-            if not visit(path):
+            if visit is not None and not visit(path):
                 continue
             # Nothing writes to these trees meanwhile, so no device can take a file's place.
             fd = os.open(name, _READ if is_regular else _LOOK, dir_fd=listing)
@@ -224,27 +226,30 @@ class EntryHash:
         # These are the bytes of `_add_any`, which takes twice as long.
         owner = (info.st_uid, info.st_gid) if self._with_owner else ()
         told = f"({path!r}, b'0', {stat.S_IMODE(info.st_mode)}, {info.st_size}, '', {owner})[]\0"
-        self._total.update(told.encode("utf-8", "replace") + hashlib.sha256(content).digest())
+        self._update(told.encode("utf-8", "replace") + hashlib.sha256(content).digest())
         return FileEntry(path, fd, info, False, True, content)
 
     def _add_any(self, entry: FileEntry) -> None:
-        member, total = entry.tar_header(entry.path), self._total
+        member = entry.tar_header(entry.path)
         if member is None:
             return
         owner = (member.uid, member.gid) if self._with_owner else ()
         mode = member.mode if entry.path or not entry.is_directory else 0
         told = (entry.path, member.type, mode, member.size, member.linkname, owner)
-        total.update(f"{told!r}{sorted(member.pax_headers.items())!r}\0".encode("utf-8", "replace"))
+        self._update(f"{told!r}{sorted(member.pax_headers.items())!r}\0".encode("utf-8", "replace"))
         if entry.is_implied:
-            total.update(b"implied\0")
+            self._update(b"implied\0")
         elif member.ischr() or member.isblk():
-            total.update(f"device {entry.info.st_rdev}\0".encode())
+            self._update(f"device {entry.info.st_rdev}\0".encode())
         elif member.isreg():
-            total.update(_content(entry))
+            self._update(_content(entry))
             if entry.info.st_nlink > 1:
                 own = ascii(entry.path)
                 first = self._inodes.setdefault((entry.info.st_dev, entry.info.st_ino), own)
-                total.update(b"" if first == own else f"link {first}\0".encode())
+                self._update(b"" if first == own else f"link {first}\0".encode())
+
+    def _update(self, data: bytes) -> None:
+        self._total.update(data)
 
 
 def hash_entries(entries: Iterator[FileEntry], with_owner: bool) -> str:

@@ -66,10 +66,15 @@ class IndexedTarWriter(FastTarWriter):
 
 
 class Part(NamedTuple):
-    """A tar that consists of the headers `directories`, and of `spans` of the whole tar's bytes."""
+    """A tar that consists of the headers `directories`, and of `spans` of the whole tar's bytes.
+
+    `members` are the numbers of those in `spans`. `digest` is set by `with_digests`.
+    """
 
     directories: bytes
     spans: Sequence[range] = ()
+    members: range = range(0)
+    digest: str = ""
 
     @property
     def size(self) -> int:
@@ -83,13 +88,17 @@ def plan_parts(tar: IndexedTarWriter, most: int) -> list[Part]:
     groups = [range(*ends) for ends in itertools.pairwise(_cuts(tar))]
     if not 1 < len(groups) < most:
         return []
-    needs = [_directories_of(tar, group) for group in groups]
-    users = Counter(itertools.chain.from_iterable(needs))
-    shared = {name for name, count in users.items() if count > 1}
+    users = Counter(name for group in groups for name in _directories_of(tar, group))
+    return cut_parts(tar, groups, {name for name, count in users.items() if count > 1})
+
+
+def cut_parts(tar: IndexedTarWriter, groups: Sequence[range], shared: set[str]) -> list[Part]:
+    """Return a part for each group of members, and one for the directories that are `shared`."""
     parts = []
-    for group, needed in zip(groups, needs, strict=True):
-        headers = [_without_time(tar.directories[name]) for name in sorted(needed & shared)]
-        parts.append(Part(b"".join(map(encode_header, headers)), _spans(tar, group, shared)))
+    for group in groups:
+        needed = _directories_of(tar, group) & shared
+        headers = [_without_time(tar.directories[name]) for name in sorted(needed)]
+        parts.append(Part(b"".join(map(encode_header, headers)), _spans(tar, group, shared), group))
     if shared:
         headers = [tar.directories[name] for name in sorted(shared)]
         parts.append(Part(b"".join(map(encode_header, headers))))
@@ -149,22 +158,29 @@ def _spans(tar: IndexedTarWriter, group: range, left_out: set[str]) -> list[rang
     return [*spans, range(start, tar.offsets[group.stop])]
 
 
+def with_digests(whole: Path, parts: Sequence[Part]) -> list[Part]:
+    """Return the parts of the tar `whole` with their digests. Blocks."""
+    return [part._replace(digest=_digest(whole, part)) for part in parts]
+
+
 async def store_parts(
-    incoming: ImageIngest, whole: Path, parts: Sequence[Part], *, fresh: bool
+    incoming: ImageIngest, whole: Path, parts: Sequence[Part | Layer], *, fresh: bool
 ) -> list[Layer]:
     """Add the parts of the tar `whole` to the image store, and return them. `whole` is used up.
 
-    `fresh`: also write those that the store has, which may be damaged. Raises Unavailable, OSError.
+    Each part has its digest, or is a layer already. `fresh`: also write those that the store has,
+    which may be damaged. Raises Unavailable, OSError.
     """
-    digests = await run_in_thread(lambda: [_digest(whole, part) for part in parts])
     layers: dict[str, Layer] = {}
     missing: dict[str, Part] = {}
-    for digest, part in zip(digests, parts, strict=True):
-        stored = None if fresh else incoming.find_layer(digest, part.size)
+    for part in parts:
+        if isinstance(part, Layer):
+            continue
+        stored = None if fresh else incoming.find_layer(part.digest, part.size)
         if stored is None:
-            missing[digest] = part
+            missing[part.digest] = part
         else:
-            layers[digest] = stored
+            layers[part.digest] = stored
     if missing:  # the parts are unpacked side by side, so room for each one is not enough
         size = sum(part.size for part in missing.values())
         await incoming.reserve.require(whole.parent, "this image", size)
@@ -177,7 +193,7 @@ async def store_parts(
         for part, path in zip(reversed(missing.values()), paths, strict=True):
             await run_in_thread(partial(_move_out, whole, part, path))
         await gather_or_cancel(map(add, paths), "part of a layer")
-    return [layers[digest] for digest in digests]
+    return [part if isinstance(part, Layer) else layers[part.digest] for part in parts]
 
 
 def _move_out(whole: Path, part: Part, path: Path) -> None:

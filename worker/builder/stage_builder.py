@@ -27,10 +27,13 @@ from worker.builder import (
 )
 from worker.builder.build_request import normalize_context_name
 from worker.builder.build_state import BuildState
+from worker.builder.copy_sources import CopySource
+from worker.builder.directory_copy import DirectoryCopy, WrittenCopy
 from worker.builder.file_tree import EntryHash
 from worker.builder.git_source import check_out, parse_git_url, read_revision
 from worker.builder.http_source import download, is_url
 from worker.builder.image_state import ImageState
+from worker.builder.layer_parts import IndexedTarWriter, Part
 from worker.builder.run_mounts import SCRIPT, RunMounts
 from worker.builder.run_secrets import fetch_secrets
 from worker.builder.source_auth_headers import http_auth_header
@@ -249,14 +252,13 @@ class StageBuilder:
         async with contextlib.AsyncExitStack() as stack:
             root = await self._root(do.stage, context_paths.paths_needed_by_copy(do), stack)
             [path] = stack.enter_context(self._shared.images.incoming.temporary_paths(1))
-            changed = self._shared.request.changed
-            source = await run_in_thread(partial(copy_sources.changed_directory, root, do, changed))
-            if source is not None:
-                # A cache miss is likely, so compute the cache key and the layer in one pass.
-                hashed = EntryHash(with_owner=False)
-                parts = await self._write(path, do, [source], target, hashed)
-                files = await run_in_thread(partial(copy_sources.digest_with, source, do, hashed))
-                work = partial(self._store_copy, path, parts)
+            kept = await self._directory_copy(root, do, target, path)
+            written = await self._write_before_lookup(kept) if kept else None
+            if kept and written:
+                files = await run_in_thread(
+                    partial(copy_sources.digest_with, kept.source, do, written.files)
+                )
+                work = partial(self._store_copy, path, written.parts)
             else:
                 try:
                     more = await self._downloads(do, target, stack)
@@ -266,7 +268,7 @@ class StageBuilder:
                     )
                 except Invalid as error:
                     raise Invalid(f"{name} failed: {error}") from error
-                work = partial(self._write_and_store, path, do, found, target)
+                work = partial(self._write_and_store, path, do, found, target, kept)
             told = f"{_NOTHING}{name} {copy_instruction.flags_cache_key(do)}{files} in {target} "
             shown = history_text.format_copy(do)
             await self._commit(told, shown, work=work, depends=[])
@@ -291,7 +293,7 @@ class StageBuilder:
 
     async def _downloads(
         self, do: Copy, target: str, stack: contextlib.AsyncExitStack
-    ) -> list[copy_sources.CopySource]:
+    ) -> list[CopySource]:
         found, proxies = [], self._shared.images.http_proxies
         for url in filter(is_url, do.sources if do.add else ()):
             if self._shared.request.tenant is not None:
@@ -311,9 +313,7 @@ class StageBuilder:
             root = os.open(directory, os.O_PATH | os.O_DIRECTORY)
             stack.callback(os.close, root)
             found.append(
-                copy_sources.CopySource(
-                    root=root, path=name, packed=do.unpack is True, revision=commit
-                )
+                CopySource(root=root, path=name, packed=do.unpack is True, revision=commit)
             )
         return found
 
@@ -356,33 +356,67 @@ class StageBuilder:
             return await self._shared.get_or_pull_image(source, "", self._output)
         return (await self._result(number)).state
 
+    async def _directory_copy(
+        self, root: int, do: Copy, target: str, path: Path
+    ) -> DirectoryCopy | None:
+        """Return a COPY or ADD whose source is one whole directory of a kept context, or None."""
+        request = self._shared.request
+        if request.kept is None or request.remote:
+            return None
+        source = await run_in_thread(partial(copy_sources.whole_directory, root, do))
+        if source is None:
+            return None
+
+        def write(chosen: CopySource, files: EntryHash) -> Awaitable[IndexedTarWriter]:
+            return self._write(path, do, [chosen], target, files)
+
+        below = (layer.diff_id for layer in self._state.layers)
+        flags = copy_instruction.flags_cache_key(do)
+        key = image_state.hash_strings(source.path, target, flags, str(self._most_parts), *below)
+        return DirectoryCopy(request.kept, source, key, path, self._most_parts, write)
+
+    async def _write_before_lookup(self, copy: DirectoryCopy) -> WrittenCopy | None:
+        """Get the cache key and the layer in one pass, if that is short, or a miss is likely."""
+        written = None
+        if not self._shared.request.fresh:
+            written = await copy.write_changes(self._shared.images.incoming)
+        if written is None and copy.has_changed:
+            written = await copy.write_all()
+        return written
+
     async def _write_and_store(
-        self, path: Path, do: Copy, found: list[copy_sources.CopySource], target: str
+        self, path: Path, do: Copy, found: list[CopySource], target: str, kept: DirectoryCopy | None
     ) -> list[Layer]:
-        return await self._store_copy(path, await self._write(path, do, found, target))
+        if kept is not None:
+            return await self._store_copy(path, (await kept.write_all()).parts)
+        tar = await self._write(path, do, found, target)
+        parts = await run_in_thread(partial(layer_parts.plan_parts, tar, self._most_parts))
+        parts = await run_in_thread(partial(layer_parts.with_digests, path, parts))
+        return await self._store_copy(path, parts)
+
+    @property
+    def _most_parts(self) -> int:
+        reserved = sum(isinstance(step.do, Copy | Run) for step in self._planned.stage.steps)
+        return _MAX_LAYERS_WITH_PARTS - len(self._state.layers) - reserved
 
     async def _write(
         self,
         path: Path,
         do: Copy,
-        found: list[copy_sources.CopySource],
+        found: list[CopySource],
         target: str,
         files: EntryHash | None = None,
-    ) -> list[layer_parts.Part]:
-        """Write the tar of a COPY or ADD to `path`, and return its parts; [] if it stays whole."""
+    ) -> IndexedTarWriter:
+        """Write the tar of a COPY or ADD to `path`."""
         now = self._now
-        steps = self._planned.stage.steps
-        reserved = sum(isinstance(step.do, Copy | Run) for step in steps)
-        most = _MAX_LAYERS_WITH_PARTS - len(self._state.layers) - reserved
+        tar: IndexedTarWriter = await self._with_root(
+            lambda image: copy_instruction.write_copy_layer(
+                path, image, found, do, target, now, files
+            )
+        )
+        return tar
 
-        def write(image: int) -> list[layer_parts.Part]:
-            tar = copy_instruction.write_copy_layer(path, image, found, do, target, now, files)
-            return layer_parts.plan_parts(tar, most)
-
-        parts: list[layer_parts.Part] = await self._with_root(write)
-        return parts
-
-    async def _store_copy(self, path: Path, parts: list[layer_parts.Part]) -> list[Layer]:
+    async def _store_copy(self, path: Path, parts: Sequence[Part | Layer]) -> list[Layer]:
         if not parts:
             return await self._store_layer(path)
         incoming, fresh = self._shared.images.incoming, self._shared.request.fresh

@@ -1,5 +1,6 @@
 """However a project changes, an image with a COPY in parts has the files of one without parts."""
 
+import contextlib
 import io
 import json
 import os
@@ -15,14 +16,17 @@ from unittest.mock import Mock
 
 import pytest
 
+from cli.commands.images.build_context import select_files
+from cli.commands.images.incremental_context import ContextFingerprints
 from common.clock import SystemClock
 from common.config import DaemonConfig
 from common.docker.image_reference import parse
 from tests.kernel.images.archives import directory, member, pieces, tar
 from worker.background_tasks import BackgroundTasks
-from worker.builder import copy_instruction, copy_sources, file_tree, layer_parts
+from worker.builder import layer_parts
 from worker.builder.build import Builder
-from worker.builder.build_request import BuildRequest
+from worker.builder.build_request import BuildRequest, KeptContext
+from worker.builder.context_cache import ContextCache
 from worker.engine.filesystem.changes import open_image_root
 from worker.images.image_service import ImageService
 
@@ -49,6 +53,7 @@ class Node:
         self.images = ImageService(DaemonConfig(state_dir=state_dir))
         self.background = BackgroundTasks()
         self.output = ""
+        self._contexts = ContextCache(state_dir, SystemClock())
         self._builder = Builder(
             cast(Any, None), self.images, SystemClock(), self.background, state_dir, state_dir
         )
@@ -59,6 +64,27 @@ class Node:
 
         self.output = ""
         return await self._builder.build(BuildRequest(arguments=EPOCH, **options), project, report)
+
+    @contextlib.asynccontextmanager
+    async def upload(self, project: Path, dockerfile: str = "") -> AsyncIterator[KeptContext]:
+        """Send the changes of `project`, as `stack deploy` does."""
+        key, named = ("", "app"), dockerfile and str(project / dockerfile)
+        scan = ContextFingerprints(select_files(project, named, io.BytesIO()))
+        version, there = await self._contexts.list_fingerprints(key)
+        body = b"".join(scan.encode_changes(there, io.BytesIO()))
+        async with self._contexts.update(key, version, pieces(body, 1 << 20)) as kept:
+            yield kept
+
+    async def deploy(self, project: Path, dockerfile: str = "Dockerfile") -> str:
+        async with self.upload(project, dockerfile) as kept:
+            return await self.build(kept.files, kept=kept, dockerfile=dockerfile)
+
+    async def forget_all(self) -> None:
+        """Remove all images and the cache, but not the kept context."""
+        for step in self.images.build_cache:
+            await self.images.build_cache.remove(step)
+        for image in [*self.images.records()]:
+            await self.images.remove(image, True, lambda _: ())
 
     async def save(self, image: str) -> bytes:
         return b"".join([chunk async for chunk in self.images.archives.save([image])])
@@ -185,7 +211,7 @@ async def test_each_release_has_the_files_of_a_build_from_nothing(
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_one_pass_over_a_changed_directory_gives_the_same_image_and_key(
-    nodes: list[Node], project: Path, seed: int
+    nodes: list[Node], project: Path, tmp_path: Path, seed: int
 ) -> None:
     node, other = nodes
     rng = random.Random(seed)
@@ -195,27 +221,141 @@ async def test_one_pass_over_a_changed_directory_gives_the_same_image_and_key(
     (project / "src/large").write_bytes(rng.randbytes(300_000))
     for _ in range(30):
         edit(project / "src", rng)
-    image = await node.build(project, changed=frozenset({"src/large"}))
+    changed = frozenset({"src/large"})
+    kept = KeptContext(project, changed, changed, tmp_path, tmp_path / "none")
+    image = await node.build(project, kept=kept)
     assert await other.build(project) == image
     await node.build(project)
     assert node.output.count("Using cache") == text.count("\n") - 1
 
 
-@pytest.mark.parametrize(("changed", "is_new"), [("src/new", True), ("srcs/new", False)])
-async def test_a_release_reads_each_file_once_and_writes_only_a_changed_directory(
-    nodes: list[Node], project: Path, monkeypatch: pytest.MonkeyPatch, changed: str, is_new: bool
+def small_edit(source: Path, rng: random.Random) -> None:
+    """Do what a day's work does. Hard links are rare, because they end the use of indexes."""
+    paths = [path for path in sorted(source.rglob("*")) if not path.is_symlink()]
+    file = rng.choice([path for path in paths if path.is_file()])
+    parent = rng.choice([source, *(path for path in paths if path.is_dir())])
+    name = rng.choice(["a", "z", "ü" * 60, file.name, f"{file.parent.name}.", "p1"])
+    new = parent / (name + rng.choice(["", "-x", "0"]))
+
+    def replace_by_directory() -> None:
+        file.unlink()
+        file.mkdir()
+        (file / "inner").write_text("x")
+
+    def replace_by_file() -> None:
+        if file.parent != source:
+            shutil.rmtree(file.parent)
+            file.parent.write_text("x")
+
+    edits = (
+        (8, lambda: file.write_bytes(rng.randbytes(file.stat().st_size))),
+        (8, lambda: new.write_bytes(rng.randbytes(rng.choice([0, 100, 300_000])))),
+        (8, file.unlink),
+        (4, lambda: rng.choice([file, parent]).chmod(rng.choice([0o700, 0o2775, 0o1777]))),
+        (4, lambda: new.symlink_to(rng.choice(["/nowhere", "nowhere"]))),
+        (4, lambda: file.rename(new)),
+        (4, new.mkdir),
+        (2, replace_by_directory),
+        (2, replace_by_file),
+        (1, lambda: new.hardlink_to(file)),
+    )
+    weights, actions = zip(*edits, strict=True)
+    with contextlib.suppress(OSError):  # the name is taken
+        rng.choices(actions, weights)[0]()
+
+
+KEPT_DOCKERFILES = (
+    PLAIN,
+    DOCKERFILES[1],
+    "FROM scratch\nADD . /app\n",
+    "FROM scratch\nCOPY src /\n",
+    "FROM scratch\nCOPY base /\nCOPY src /app/\nCOPY src/p1 /app/p0/\n",
+    "FROM scratch\nCOPY sources /app/\n",
+)
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("LAYER_SEEDS", "6"))))
+async def test_uploads_of_changes_give_the_files_and_keys_of_a_build_from_nothing(
+    nodes: list[Node], project: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    node, other = nodes
+    rng = random.Random(seed)
+    text = KEPT_DOCKERFILES[seed % len(KEPT_DOCKERFILES)]
+    (project / "Dockerfile").write_text(text)
+    (project / "sources").symlink_to("src")
+    for _ in range(8):
+        async with node.upload(project) as kept:
+            if rng.random() < 0.1:  # the build fails before its COPY
+                small_edit(project / "src", rng)
+                continue
+            image = await node.build(kept.files, kept=kept)
+            assert await node.build(kept.files) == image
+            assert node.output.count("Using cache") == text.count("\n") - 1
+            with monkeypatch.context() as patch:
+                patch.setattr(layer_parts, "MIN_MEMBERS", 10**9)
+                whole = await other.build(kept.files, fresh=True)
+        assert saved_files(await node.save(image)) == saved_files(await other.save(whole))
+        assert without_times(node.files(image)) == without_times(other.files(whole))
+        if rng.random() < 0.15:
+            await node.forget_all()
+        for _ in range(rng.randrange(4)):
+            small_edit(project / "src", rng)
+
+
+def without_times(files: dict[str, Any]) -> dict[str, object]:
+    """Leave the times out, which a step from the cache has from an earlier build."""
+    return {name: (*facts[:3], facts[4]) for name, facts in files.items()}
+
+
+@pytest.mark.parametrize("changed", [NAMES[100], "src/p1/q12/new", "elsewhere"])
+async def test_a_release_reads_only_the_part_with_a_changed_file(
+    nodes: list[Node], project: Path, monkeypatch: pytest.MonkeyPatch, changed: str
+) -> None:
+    node, other = nodes
+    await node.deploy(project)
+    for release in range(3):
+        (project / changed).write_text(str(release))
+        async with node.upload(project) as kept:
+            with monkeypatch.context() as patch:
+                patch.setattr(os, "pread", reads := Mock(wraps=os.pread))
+                image = await node.build(kept.files, kept=kept)
+            assert ("Using cache" in node.output) == (changed == "elsewhere")
+            assert reads.call_count < FILES / 8
+            assert node.files(image) == other.files(await other.build(kept.files))
+
+
+async def test_an_edit_that_keeps_size_and_time_arrives(nodes: list[Node], project: Path) -> None:
+    node, file = nodes[0], project / NAMES[100]
+    for text in (b"one", b"two", b"six"):
+        file.write_bytes(text)
+        os.utime(file, (1, 1))
+        files = dict(saved_files(await node.save(await node.deploy(project))))
+        assert files[NAMES[100].replace("src", "app")] == text
+
+
+async def test_a_dockerfile_leaves_the_image_once_it_is_ignored(
+    nodes: list[Node], project: Path
 ) -> None:
     node = nodes[0]
-    await node.build(project)
-    (project / changed).parent.mkdir(exist_ok=True)
-    (project / changed).write_text("new")
-    walks = Mock(wraps=file_tree.walk)
-    writes = Mock(wraps=copy_instruction.write_copy_layer)
-    monkeypatch.setattr(copy_sources, "walk", walks)
-    monkeypatch.setattr(copy_instruction, "write_copy_layer", writes)
-    await node.build(project, changed=frozenset({changed}))
-    assert (walks.call_count, writes.called) == (1, is_new)
-    assert ("Using cache" in node.output) != is_new
+    (project / "src/p1/Dockerfile").write_text("FROM scratch\nCOPY src /app\n")
+    for ignored in ("", "**/Dockerfile", ""):
+        (project / ".dockerignore").write_text(ignored)
+        image = await node.deploy(project, "src/p1/Dockerfile")
+        assert ("app/p1/Dockerfile" in node.files(image)) == (not ignored)
+
+
+async def test_a_directory_that_a_link_of_the_image_leads_elsewhere_hides_no_later_file(
+    nodes: list[Node], project: Path
+) -> None:
+    node = nodes[0]
+    (project / "base/app/a").symlink_to("p2/q29")
+    (project / "Dockerfile").write_text("FROM scratch\nCOPY base /\nCOPY src /app/\n")
+    await node.deploy(project)
+    (project / "src/a").mkdir()
+    (project / "src/a/f179").write_text("replaced by a later file")
+    files = saved_files(await node.save(await node.deploy(project)))
+    assert dict(files)["app/p2/q29/f179"] == (project / NAMES[179]).read_bytes()
+    assert node.files(await node.deploy(project))["app/a"][4] == Path("p2/q29")
 
 
 async def test_a_changed_line_adds_at_most_a_tenth_of_the_layer(
