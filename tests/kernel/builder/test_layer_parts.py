@@ -344,18 +344,35 @@ async def test_a_dockerfile_leaves_the_image_once_it_is_ignored(
         assert ("app/p1/Dockerfile" in node.files(image)) == (not ignored)
 
 
-async def test_a_directory_that_a_link_of_the_image_leads_elsewhere_hides_no_later_file(
+@pytest.mark.parametrize("tie", ["hard link", "link in the image"])
+async def test_a_new_tie_between_two_parts_gives_the_layers_of_a_build_from_nothing(
+    nodes: list[Node], project: Path, tie: str
+) -> None:
+    node, other = nodes
+    (project / "base/app/a").symlink_to("p1/q12")
+    (project / "Dockerfile").write_text("FROM scratch\nCOPY base /\nCOPY src /app/\n")
+    await node.deploy(project)
+    if tie == "hard link":
+        (project / "src/z").hardlink_to(project / "src/p1/q12/f72")
+    else:
+        (project / "src/a").mkdir()
+        (project / "src/a/f72").write_text("replaced by a later file")
+    async with node.upload(project) as kept:
+        image = await node.build(kept.files, kept=kept)
+        assert node.layers(image) == other.layers(await other.build(kept.files))
+
+
+async def test_the_changes_of_a_build_that_failed_before_its_copy_arrive(
     nodes: list[Node], project: Path
 ) -> None:
     node = nodes[0]
-    (project / "base/app/a").symlink_to("p2/q29")
-    (project / "Dockerfile").write_text("FROM scratch\nCOPY base /\nCOPY src /app/\n")
     await node.deploy(project)
-    (project / "src/a").mkdir()
-    (project / "src/a/f179").write_text("replaced by a later file")
+    (project / NAMES[10]).write_text("first")
+    async with node.upload(project):
+        pass
+    (project / NAMES[100]).write_text("second")
     files = saved_files(await node.save(await node.deploy(project)))
-    assert dict(files)["app/p2/q29/f179"] == (project / NAMES[179]).read_bytes()
-    assert node.files(await node.deploy(project))["app/a"][4] == Path("p2/q29")
+    assert {b"first", b"second"} <= {content for _, content in files}
 
 
 async def test_a_changed_line_adds_at_most_a_tenth_of_the_layer(
