@@ -16,6 +16,8 @@ import msgspec
 from worker.builder.file_tree import EntryHash, FileEntry
 from worker.builder.layer_parts import IndexedTarWriter, Part, cut_parts
 
+_GROWTH = 2  # each change in a part that has grown further would cost its whole size
+
 Position = list[str]  # the names in a path; positions are sorted as the files of a tar
 
 
@@ -49,11 +51,15 @@ class EntryRecords(EntryHash):
 
 
 class IndexedPart(msgspec.Struct, frozen=True):
-    """A part with the files from the path `first` on. `records` is their share of the cache key."""
+    """A part with the files from the path `first` on.
+
+    `records` is their share of the cache key. Above `max_size`, the layer is cut anew.
+    """
 
     first: bytes
     digest: str
     size: int
+    max_size: int
     records: bytes
 
     @property
@@ -75,7 +81,11 @@ def new_index(tar: IndexedTarWriter, records: EntryRecords, parts: Sequence[Part
     with_files = [part for part in parts if part.members]
     if offset is None or not with_files or with_files[0].members.stop <= offset + 1:
         return []
-    return [_indexed(part, records, offset) for part in with_files]
+    mean_size = sum(part.size for part in with_files) // len(with_files)
+    return [
+        _indexed(number, part, records, offset, _GROWTH * max(part.size, mean_size))
+        for number, part in enumerate(with_files)
+    ]
 
 
 class Rewrite:
@@ -102,7 +112,11 @@ class Rewrite:
         groups = [range(cuts[number], cuts[number + 1]) for number in self.numbers]
         names = zip(records.paths[1:], tar.names[offset + 1 :], strict=True)
         shared = {name for path, name in names if path in self._shared}
-        return cut_parts(tar, groups, {*tar.names[: offset + 1], *shared})
+        parts = cut_parts(tar, groups, {*tar.names[: offset + 1], *shared})
+        for number, part in zip(self.numbers, parts, strict=False):
+            if part.size > self.index[number].max_size:
+                return None
+        return parts
 
     def next_index(
         self, tar: IndexedTarWriter, records: EntryRecords, parts: Sequence[Part]
@@ -111,7 +125,7 @@ class Rewrite:
         offset = len(tar.names) - len(records.paths)
         index = self.index.copy()
         for number, part in zip(self.numbers, parts, strict=False):
-            index[number] = _indexed(part, records, offset)
+            index[number] = _indexed(number, part, records, offset, index[number].max_size)
         return index
 
 
@@ -150,10 +164,13 @@ def _offset(tar: IndexedTarWriter, records: EntryRecords) -> int | None:
     return offset if tar.names[offset + 1 :] == expected else None
 
 
-def _indexed(part: Part, records: EntryRecords, offset: int) -> IndexedPart:
-    start = part.members.start - offset if part.members.start else 0
+def _indexed(
+    number: int, part: Part, records: EntryRecords, offset: int, max_size: int
+) -> IndexedPart:
+    start = part.members.start - offset if number else 0
+    first = os.fsencode(records.paths[start])
     hashed = records.between(start, part.members.stop - offset)
-    return IndexedPart(os.fsencode(records.paths[start]), part.digest, part.size, hashed)
+    return IndexedPart(first, part.digest, part.size, max_size, hashed)
 
 
 def _position(path: str) -> Position:

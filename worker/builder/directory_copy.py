@@ -12,12 +12,13 @@ from worker.builder import copy_index, layer_parts
 from worker.builder.build_request import KeptContext
 from worker.builder.copy_index import EntryRecords, Index, Rewrite
 from worker.builder.copy_sources import CopySource
+from worker.builder.file_tree import open_entry, walk
 from worker.builder.layer_parts import IndexedTarWriter, Part
 from worker.engine.filesystem.tar_pipe import run_in_thread
 from worker.images.store.index import Layer
 from worker.images.store.ingest import ImageIngest
 
-Write = Callable[[CopySource, EntryRecords], Awaitable[IndexedTarWriter]]
+Write = Callable[[CopySource, EntryRecords | None], Awaitable[IndexedTarWriter]]
 
 
 class WrittenCopy(NamedTuple):
@@ -45,10 +46,21 @@ class DirectoryCopy(NamedTuple):
         inside = f"{self.source.path}/" if self.source.path else ""
         return any(path.startswith(inside) for path in self.context.changed)
 
-    async def write_all(self) -> WrittenCopy:
-        """Read all files once, for the cache key and the layer. Raises Invalid, OSError."""
+    def hash_all(self) -> EntryRecords:
+        """Read all files, only for the cache key. Blocks. Raises Invalid, OSError."""
         records = EntryRecords()
-        tar = await self.write(self.source, records)
+        with open_entry(self.source.root, self.source.path) as top:
+            for entry in walk(top):
+                records.add(entry)
+        return records
+
+    async def write_all(self, hashed: EntryRecords | None = None) -> WrittenCopy:
+        """Read all files for the layer, and unless they are `hashed`, also for the cache key.
+
+        Raises Invalid, OSError.
+        """
+        records = hashed or EntryRecords()
+        tar = await self.write(self.source, None if hashed else records)
 
         def cut() -> list[Part]:
             parts = layer_parts.plan_parts(tar, self.most)

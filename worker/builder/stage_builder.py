@@ -28,7 +28,7 @@ from worker.builder import (
 from worker.builder.build_request import normalize_context_name
 from worker.builder.build_state import BuildState
 from worker.builder.copy_sources import CopySource
-from worker.builder.directory_copy import DirectoryCopy, WrittenCopy
+from worker.builder.directory_copy import DirectoryCopy
 from worker.builder.file_tree import EntryHash
 from worker.builder.git_source import check_out, parse_git_url, read_revision
 from worker.builder.http_source import download, is_url
@@ -253,12 +253,11 @@ class StageBuilder:
             root = await self._root(do.stage, context_paths.paths_needed_by_copy(do), stack)
             [path] = stack.enter_context(self._shared.images.incoming.temporary_paths(1))
             kept = await self._directory_copy(root, do, target, path)
-            written = await self._write_before_lookup(kept) if kept else None
-            if kept and written:
+            if kept is not None:
+                digest, work = await self._prepare_kept(kept)
                 files = await run_in_thread(
-                    partial(copy_sources.digest_with, kept.source, do, written.files)
+                    partial(copy_sources.digest_with, kept.source, do, digest)
                 )
-                work = partial(self._store_copy, path, written.parts)
             else:
                 try:
                     more = await self._downloads(do, target, stack)
@@ -268,7 +267,7 @@ class StageBuilder:
                     )
                 except Invalid as error:
                     raise Invalid(f"{name} failed: {error}") from error
-                work = partial(self._write_and_store, path, do, found, target, kept)
+                work = partial(self._write_and_store, path, do, found, target)
             told = f"{_NOTHING}{name} {copy_instruction.flags_cache_key(do)}{files} in {target} "
             shown = history_text.format_copy(do)
             await self._commit(told, shown, work=work, depends=[])
@@ -367,7 +366,7 @@ class StageBuilder:
         if source is None:
             return None
 
-        def write(chosen: CopySource, files: EntryHash) -> Awaitable[IndexedTarWriter]:
+        def write(chosen: CopySource, files: EntryHash | None) -> Awaitable[IndexedTarWriter]:
             return self._write(path, do, [chosen], target, files)
 
         below = (layer.diff_id for layer in self._state.layers)
@@ -375,20 +374,28 @@ class StageBuilder:
         key = image_state.hash_strings(source.path, target, flags, str(self._most_parts), *below)
         return DirectoryCopy(request.kept, source, key, path, self._most_parts, write)
 
-    async def _write_before_lookup(self, copy: DirectoryCopy) -> WrittenCopy | None:
-        """Get the cache key and the layer in one pass, if that is short, or a miss is likely."""
+    async def _prepare_kept(self, copy: DirectoryCopy) -> tuple[str, Work]:
+        """Return the digest of the files, and the work that a miss of the cache needs.
+
+        One pass gives both the digest and the tar, if it is short or a miss is likely.
+        """
         written = None
         if not self._shared.request.fresh:
             written = await copy.write_changes(self._shared.images.incoming)
         if written is None and copy.has_changed:
             written = await copy.write_all()
-        return written
+        if written is not None:
+            return written.files, partial(self._store_copy, copy.path, written.parts)
+        hashed = await run_in_thread(copy.hash_all)
+
+        async def work() -> list[Layer]:
+            return await self._store_copy(copy.path, (await copy.write_all(hashed)).parts)
+
+        return await run_in_thread(hashed.hexdigest), work
 
     async def _write_and_store(
-        self, path: Path, do: Copy, found: list[CopySource], target: str, kept: DirectoryCopy | None
+        self, path: Path, do: Copy, found: list[CopySource], target: str
     ) -> list[Layer]:
-        if kept is not None:
-            return await self._store_copy(path, (await kept.write_all()).parts)
         tar = await self._write(path, do, found, target)
         parts = await run_in_thread(partial(layer_parts.plan_parts, tar, self._most_parts))
         parts = await run_in_thread(partial(layer_parts.with_digests, path, parts))

@@ -283,6 +283,8 @@ async def test_uploads_of_changes_give_the_files_and_keys_of_a_build_from_nothin
     text = KEPT_DOCKERFILES[seed % len(KEPT_DOCKERFILES)]
     (project / "Dockerfile").write_text(text)
     (project / "sources").symlink_to("src")
+    if rng.random() < 0.5:
+        flatten(project / "src", rng)
     for _ in range(8):
         async with node.upload(project) as kept:
             if rng.random() < 0.1:  # the build fails before its COPY
@@ -300,6 +302,14 @@ async def test_uploads_of_changes_give_the_files_and_keys_of_a_build_from_nothin
             await node.forget_all()
         for _ in range(rng.randrange(4)):
             small_edit(project / "src", rng)
+
+
+def flatten(source: Path, rng: random.Random) -> None:
+    """Move most files up, so that few directories are in several parts, or none."""
+    for package in ("p0", "p2", *rng.choice([(), ("p1/q10", "p1/q11")])):
+        for file in sorted((source / package).rglob("f*")):
+            file.rename(source / file.name)
+        shutil.rmtree(source / package)
 
 
 def without_times(files: dict[str, Any]) -> dict[str, object]:
@@ -322,6 +332,34 @@ async def test_a_release_reads_only_the_part_with_a_changed_file(
             assert ("Using cache" in node.output) == (changed == "elsewhere")
             assert reads.call_count < FILES / 8
             assert node.files(image) == other.files(await other.build(kept.files))
+
+
+async def test_each_part_of_a_flat_directory_that_is_copied_to_the_root_can_change(
+    nodes: list[Node], project: Path
+) -> None:
+    node, flat = nodes[0], project / "flat"
+    flat.mkdir()
+    for number in range(FILES):
+        (flat / f"f{number:03}").write_text("first")
+    (project / "Dockerfile").write_text("FROM scratch\nCOPY flat /\n")
+    for number in (0, 89, 7, 179, 81):
+        (flat / f"f{number:03}").write_text("changed")
+        files = saved_files(await node.save(await node.deploy(project)))
+        assert files == [(file.name, file.read_bytes()) for file in sorted(flat.iterdir())]
+
+
+@pytest.mark.parametrize("releases", [1, 6])
+async def test_a_part_that_grows_is_cut_again(
+    nodes: list[Node], project: Path, releases: int
+) -> None:
+    node, vendor = nodes[0], project / "src/p1/q12/vendor"
+    await node.deploy(project)
+    vendor.mkdir()
+    for release in range(releases):
+        for number in range(90 // releases):
+            (vendor / f"v{release}-{number}").write_bytes(bytes(1000))
+        sizes = node.layers(await node.deploy(project)).values()
+    assert max(sizes) < sum(sizes) / 5
 
 
 async def test_an_edit_that_keeps_size_and_time_arrives(nodes: list[Node], project: Path) -> None:
