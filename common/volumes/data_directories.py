@@ -21,8 +21,8 @@ _NOT_BITNAMI = ("ZOO_DATA_DIR", "RABBITMQ_MNESIA_BASE")
 _KAFKA_SETTING = re.compile(r"KAFKA_(?!\w*OPTS=|\w*LOG4J_|VERSION=|JMX_HOSTNAME=)")
 _KAFKA_FILES = ("/mnt/shared/config", "/etc/kafka", "/opt/kafka/config")
 _USUAL = (
-    *((directory, one) for one in DATABASES for directory in one.directories.split()),
-    (_POSTGRESQL_HOME, POSTGRESQL),
+    *((f"{directory}/", one) for one in DATABASES for directory in one.directories.split()),
+    (f"{_POSTGRESQL_HOME}/", POSTGRESQL),
 )
 
 
@@ -69,7 +69,8 @@ def database_at(target: str, env: Iterable[str]) -> DatabaseKind | None:
     chosen = (entry.removeprefix("PGDATA=") for entry in env if entry.startswith("PGDATA="))
     if any(is_within(directory, target) for directory in chosen):
         return POSTGRESQL
-    return next((one for directory, one in _USUAL if is_within(target, directory)), None)
+    inside = f"{_clean(target)}/"
+    return next((one for directory, one in _USUAL if inside.startswith(directory)), None)
 
 
 def is_within(path: str, directory: str) -> bool:

@@ -38,9 +38,14 @@ class Cron(NamedTuple):
 
     def next_after(self, moment: dt.datetime) -> dt.datetime | None:
         """Return the first time of the schedule after `moment`, in UTC, or None."""
-        # In the hour that repeats when clocks are set back, the library also gives earlier times.
-        local = CronSim(self.fields, moment.astimezone(self.zone))
-        return next((t for one in local if (t := one.astimezone(dt.UTC)) > moment), None)
+        return _next_after(self, moment.astimezone(dt.UTC))
+
+
+@functools.lru_cache(maxsize=256)  # the leader's loops ask about the last run again and again
+def _next_after(cron: Cron, moment: dt.datetime) -> dt.datetime | None:
+    # In the hour that repeats when clocks are set back, the library also gives earlier times.
+    local = CronSim(cron.fields, moment.astimezone(cron.zone))
+    return next((t for one in local if (t := one.astimezone(dt.UTC)) > moment), None)
 
 
 def has_time_zone(text: str) -> bool:
