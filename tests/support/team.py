@@ -40,7 +40,7 @@ class Team:
                 raise ApiError(sent.status, (await sent.json())["message"])
             return await sent.json()
 
-        return [] if path == "/shoal/nodes/paths" else self._loop.run(ask())
+        return [] if path == "/shoal/nodes/paths" else self._loop.run_until_complete(ask())
 
     def enter(self, name, files):
         (self._directory / name).mkdir(exist_ok=True)
@@ -54,7 +54,7 @@ class Team:
         self.update(lambda tx: [tx.put(change(one)) for one in tx.find(kind)])
 
     def update(self, write):
-        self._loop.run(self.store.update(write))
+        self._loop.run_until_complete(self.store.update(write))
 
     def run(self, line, *more, fails=False, resolves=False, **given):
         words = [*line.split(), *more]
@@ -94,7 +94,7 @@ def running_team(tmp_path, monkeypatch):
         loop = runner.get_loop()
         ready, done = loop.create_future(), asyncio.Event()
         server = loop.create_task(serve())
-        made = Team(tmp_path, monkeypatch, runner, *runner.run(asyncio.wait_for(ready, 60)))
+        made = Team(tmp_path, monkeypatch, loop, *runner.run(asyncio.wait_for(ready, 60)))
         monkeypatch.setattr(Client, "call", lambda _, *words, **more: made.call(*words, **more))
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
         monkeypatch.setattr(Client, "require_shoal_daemon", lambda _: None)

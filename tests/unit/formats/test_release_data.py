@@ -3,6 +3,9 @@
 `tests/support/formats/release_data.py` created the data.
 """
 
+import functools
+import io
+import lzma
 import os
 import shutil
 import tarfile
@@ -100,8 +103,13 @@ def has_route(release: Path) -> bool:
     return release in RELEASES[2:]
 
 
+@functools.lru_cache(maxsize=2 * len(RELEASES))
+def decompressed(archive: Path) -> bytes:
+    return lzma.decompress(archive.read_bytes())
+
+
 def unpack(archive: Path, directory: Path) -> None:
-    with tarfile.open(archive) as tar:
+    with tarfile.open(fileobj=io.BytesIO(decompressed(archive))) as tar:
         # Debian 12's Python 3.11.2 has no filters, and newer ones warn without one.
         tar.extraction_filter = getattr(tarfile, "tar_filter", None)
         tar.extractall(directory)
