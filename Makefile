@@ -61,11 +61,12 @@ packages: ## install the Debian packages that the tests need (root)
 	@./tests/support/install/packages.sh
 
 # Each part also runs after another has failed. Nothing competes with labs for the CPU: their machines have the timers of
-# real ones, so on an overloaded computer they would lose their leader, or take each other for lost.
+# real ones, so on an overloaded computer they would lose their leader, or take each other for lost. Work without timers
+# gets the CPU time that they leave.
 .PHONY: test
 test: ## lint, unit tests, and the main job on a lab; says what cannot run here (root)
 	@./tests/support/install/packages.sh test
-	@$(MAKE) --jobs=1 --keep-going lint-and-unit-tests main-tests
+	@$(MAKE) --jobs --keep-going lint-when-idle main-and-unit-tests
 
 .PHONY: test-rest
 test-rest: ## the other tests that CI runs: simulations, the kernel, containers, clusters, Docker's clients and an upgrade (root)
@@ -88,9 +89,19 @@ conda-programs: setup
 	@./tests/support/install/newest_restic.sh
 	@./tests/support/install/newest_docker.sh
 
-.PHONY: lint-and-unit-tests unit-tests main-tests
-lint-and-unit-tests:
-	@$(MAKE) --jobs --keep-going lint unit-tests
+.PHONY: lint-when-idle main-and-unit-tests main-tests-and-compiling compile-unit-tests unit-tests main-tests
+lint-when-idle: setup
+	@./tests/support/when_idle.sh $(MAKE) lint
+
+main-and-unit-tests: setup
+	@$(MAKE) --jobs=1 --keep-going main-tests-and-compiling unit-tests
+
+main-tests-and-compiling:
+	@$(MAKE) --jobs --keep-going main-tests compile-unit-tests
+
+# Or each process of `unit-tests` would compile them all. That target reports the errors.
+compile-unit-tests: setup
+	@./tests/support/when_idle.sh $(BIN)/pytest --collect-only -p no:cacheprovider tests/unit >/dev/null || true
 
 unit-tests: setup
 	$(PYTEST) -n auto --dist worksteal -m 'not extra_programs and not sweep' tests/unit
