@@ -507,18 +507,24 @@ def _completed(service: Service, *, rolled_back: bool) -> str:
 def _failure(context: ServiceContext, slot: Slot) -> Task | None:
     """Return the newest task of `slot` that belongs to this update and failed, or None."""
     since = _started(context.service)
-    monitor = _rules(context.service).monitor
     for task in reversed(slot.tasks):
         # The update also waits for an earlier task that is still starting, so that can be overdue.
         is_earlier = task.created_at < since and task.status.state >= TaskState.RUNNING
         if is_earlier or _dirty(context, task):
             continue
-        ran = context.ran.get(task.id, task.status.timestamp - _overdue_at(task, since))
-        if has_exited(task) and ran <= monitor and not _is_done(context.service, task):
+        if _has_exited_early(context, task, since) and not _is_done(context.service, task):
             return None if tight_updates.gets_second_try(context, slot, task, since) else task
         if _is_overdue(context, slot, task):
             return task
     return None
+
+
+def _has_exited_early(context: ServiceContext, task: Task, since: dt.datetime) -> bool:
+    """Whether `task` has exited within the `monitor` time of an update begun at `since`."""
+    if not has_exited(task):
+        return False
+    ran = context.ran.get(task.id, task.status.timestamp - _overdue_at(task, since))
+    return ran <= _rules(context.service).monitor
 
 
 def _is_done(service: Service, task: Task) -> bool:
