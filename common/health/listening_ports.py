@@ -11,6 +11,8 @@ DEBUGGER_PORTS = (2345, 5005, 5678, 9003, 9229)  # Delve, JDWP, debugpy, Xdebug,
 # A release that drops its port looks like one that is slow to open it, so the wait has to end.
 WAIT_MAX_S = 60.0
 FIRST_LOOK_S = 0.5  # after a task's start; each later look is twice as long after it
+# The first look at a task that has opened its predecessor's ports. Those are known already.
+SUCCESSOR_LOOK_S = 2.0
 LAST_LOOK_S = 256.0  # a port that opens later is no part of the start
 PORTS_MAX = 16
 _RANDOM = range(32768, 61000)  # from which Linux chooses for a program that asks for any port

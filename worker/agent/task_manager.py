@@ -443,11 +443,13 @@ class TaskManager:
                 self._set_state(TaskState.STARTING, message, seen, "", Reason.AWAITING_PORT)
             await wait_for_event(self._news, poll_interval_s(waited_s))
             return True
+        first_look_s = listening_ports.FIRST_LOOK_S
         if listeners is not None:
             self._listening_ports = listeners.reachable
+            first_look_s = listening_ports.SUCCESSOR_LOOK_S
         self._has_run = True
         self._up_since = asyncio.get_running_loop().time()
-        self._ports_due_s = self._up_since + listening_ports.FIRST_LOOK_S
+        self._ports_due_s = self._up_since + first_look_s
         return False
 
     def _next_look_at_ports(self, seen: ObservedContainer) -> float | None:
