@@ -252,7 +252,7 @@ def small_edit(source: Path, rng: random.Random) -> None:
         (8, lambda: new.write_bytes(rng.randbytes(rng.choice([0, 100, 300_000])))),
         (8, file.unlink),
         (4, lambda: rng.choice([file, parent]).chmod(rng.choice([0o700, 0o2775, 0o1777]))),
-        (4, lambda: new.symlink_to(rng.choice(["/nowhere", "nowhere"]))),
+        (4, lambda: new.symlink_to(rng.choice(["/dev/null/nowhere", "nowhere"]))),
         (4, lambda: file.rename(new)),
         (4, new.mkdir),
         (2, replace_by_directory),
