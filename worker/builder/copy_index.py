@@ -1,4 +1,4 @@
-"""Lets a large COPY read only the parts of its layer in which a kept context has changed.
+"""Finds the layers (parts) of a large COPY whose files in a cached build context have changed.
 
 The index of a COPY has each part's digest, and what its files add to the cache key. Nothing but
 uploads changes a kept context, and each upload names its paths, so no time of a file is trusted.
@@ -16,7 +16,7 @@ import msgspec
 from worker.builder.file_tree import EntryHash, FileEntry
 from worker.builder.layer_parts import IndexedTarWriter, Part, cut_parts
 
-_GROWTH = 2  # each change in a part that has grown further would cost its whole size
+_GROWTH = 2  # split the layers again once one has grown by this factor
 
 Position = list[str]  # the names in a path; positions are sorted as the files of a tar
 
@@ -130,7 +130,7 @@ class Rewrite:
 
 
 def changed_parts(index: Index, directory: str, written: Collection[str]) -> set[int] | None:
-    """Return the numbers of the parts with the paths `written`; None if the cuts may be gone.
+    """Return the numbers of the parts that contain `written`; None if a boundary has changed.
 
     `directory` is the source of the COPY. It and `written` are relative to the context.
     """

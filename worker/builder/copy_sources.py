@@ -79,7 +79,7 @@ def select_sources(
 
 
 def whole_directory(root: int, do: Copy) -> CopySource | None:
-    """Return the source of a COPY or ADD, if that is one whole directory, and behind no link."""
+    """Return the source of a COPY or ADD, if it is one directory with no symlink in its path."""
     if len(do.sources) != 1 or do.stage or do.inline or do.exclude or do.parents or do.checksum:
         return None
     [text] = do.sources

@@ -1,4 +1,4 @@
-"""Writes the COPY of one whole directory of a kept context, with the help of its earlier index."""
+"""Writes the layers for a COPY of a directory, and reuses unchanged ones of the last build."""
 
 from collections.abc import Awaitable, Callable
 from functools import partial
