@@ -16,6 +16,7 @@ from common.model.task import Task
 from common.protocol.exec import BackupDownload
 from common.protocol.layer_peers import ImagePeer
 from common.protocol.local_volumes import ImagePull
+from common.protocol.port_checks import PortCheck
 from node.host.node_description import describe_node
 from node.membership.cluster_membership import ClusterMembership
 from node.membership.credentials.identity import NodeIdentity
@@ -34,6 +35,7 @@ from worker.images.registry.peer_layer_fetcher import LayerPeers
 from worker.images.spare_images import SpareImageKeeper
 from worker.pressure.disk_tasks import AgentTasks, TaskFiles
 from worker.pressure.resource_reporter import ResourceReporter
+from worker.probes.port_checker import PortChecker
 from worker.projects.project_hook import ProjectHook
 from worker.projects.project_mounts import ProjectMounts
 from worker.proxy.node_proxy import NodeProxy
@@ -99,6 +101,7 @@ def make_agent(
     )
     gate = ProxyGate(proxy, executor.container_with_visible_sockets)
     agent = Agent(membership, host, executor, handlers, gate=gate)
+    agent.add_handler(PortCheck, PortChecker(executor.running_container).check)
     worker.images.managers = lambda: _other_managers(membership.state, rng), ask_layer
     worker.task_needs = lambda: resources_used_by_tasks(agent.unfinished_tasks(), description.now())
     tasks = AgentTasks(agent.find_task, agent.unfinished_tasks, executor.remove)

@@ -10,46 +10,20 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from common.protocol.cluster_volumes import NodeVolumes
 from common.protocol.dispatcher import (
     EncodedAssign,
     HeartbeatAck,
     Hello,
-    LogCancel,
-    LogCredit,
-    LogRequest,
     SessionUpdate,
     StatusStored,
     ToAgent,
     encode,
 )
-from common.protocol.exec import ToAgentExec
-from common.protocol.layer_peers import ImagePeers, KeepImages
-from common.protocol.local_volumes import VolumeRequest
-from common.protocol.network_attachments import AttachFailed
-from common.protocol.overlay_probes import PathCheck
-from common.protocol.port_checks import PortCheck
-from common.protocol.task_usage import UsageRequest
 from common.protocol.timeouts import ANSWER_S
 from common.wire.message_stream import Stream, StreamClosed
 
 ASSIGNS_MAX = 64
 QUEUE_MAX = 4096
-
-QueuedMessage = (
-    LogRequest
-    | LogCredit
-    | LogCancel
-    | ToAgentExec
-    | UsageRequest
-    | ImagePeers
-    | KeepImages
-    | AttachFailed
-    | NodeVolumes
-    | VolumeRequest
-    | PathCheck
-    | PortCheck
-)
 
 
 class AgentConnection:
@@ -85,7 +59,7 @@ class AgentConnection:
         self._complete = complete
         self._stale = True  # True: the next assignment has to be a complete one
         self._assigns: deque[EncodedAssign] = deque()
-        self._queue: deque[QueuedMessage] = deque()
+        self._queue: deque[ToAgent] = deque()
         self._stored = 0
         self._update: SessionUpdate | None = None
         self._has_heartbeat = False
@@ -135,7 +109,8 @@ class AgentConnection:
         self._has_heartbeat = True
         self._news.set()
 
-    def queue_message(self, message: QueuedMessage) -> None:
+    def queue_message(self, message: ToAgent) -> None:
+        """Queue a message of any kind that has no method of its own here."""
         if len(self._queue) >= QUEUE_MAX:
             self.end()
             return

@@ -12,11 +12,12 @@ from common.protocol.dispatcher import (
     Refused,
     RevokedNodes,
     SessionUpdate,
+    ToAgent,
 )
 from common.protocol.network_attachments import AttachFailed
 from manager.ca import revocation, root_rotation
 from manager.dispatcher import node_status
-from manager.dispatcher.agent_connection import AgentConnection, QueuedMessage
+from manager.dispatcher.agent_connection import AgentConnection
 from manager.dispatcher.liveness.liveness import Liveness, MessageRateLimit, RegistrationRateLimit
 from manager.store.store import Store
 
@@ -59,7 +60,7 @@ class NodeRegistry:
         if node := self.records.pop(node_id, None):
             node.end_session(Refused(reason="the node was removed from the cluster", removed=True))
 
-    def queue_message(self, node_id: str, message: QueuedMessage) -> bool:
+    def queue_message(self, node_id: str, message: ToAgent) -> bool:
         connection = self.connection(node_id)
         if connection is None:
             return False

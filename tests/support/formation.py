@@ -24,6 +24,7 @@ from common.csi.client import CSIPlugins
 from common.ids import IdGenerator
 from common.model.cluster import ClusterSpec
 from common.model.node import Node, NodeDescription, Role
+from common.protocol.port_checks import PortCheck
 from manager.ca import root_rotation
 from manager.ca.authority import CertificateAuthority
 from manager.ca.join_tokens import new_token
@@ -182,7 +183,9 @@ class Machine:
             describe=describe, task_db=task_db, boot_id="", clock=self.clock, rng=rng
         )
         handlers = handlers_of(engine, RestlessNetworks(rng), NoLocalVolumes())
-        return Agent(membership, host, engine, handlers, gate=engine)
+        agent = Agent(membership, host, engine, handlers, gate=engine)
+        agent.add_handler(PortCheck, engine.check_ports)
+        return agent
 
     async def _forget(self) -> None:
         self.forgotten += 1

@@ -70,6 +70,7 @@ PLATFORM = [
     "manager.queries.stacks",
     "manager.stack_expirer",
     "manager.verdicts",
+    "worker.probes",
     # projects
     "common.compose",
     "common.model.project_mounts",
@@ -106,7 +107,6 @@ PLATFORM = [
 # This list may only shrink. The platform writes what it has decided into the spec or the task, and
 # the core reads it there.
 CORE_IMPORTS_OF_PLATFORM = {
-    "manager.dispatcher.agent_connection": {"common.protocol.port_checks"},
     "manager.dispatcher.assignments.assignments": {
         "common.model.stack",
         "common.protocol.route_table",
@@ -129,14 +129,6 @@ CORE_IMPORTS_OF_PLATFORM = {
         "common.model.deployment",
         "common.model.stack",
     },
-    "worker.agent.agent": {"common.protocol.port_checks"},
-    "worker.agent.executor": {"common.protocol.port_checks"},
-    "worker.agent.port_checker": {
-        "common.probes.half_open",
-        "common.probes.http_probe",
-        "common.protocol.port_checks",
-    },
-    "worker.agent.session": {"common.protocol.port_checks"},
     "worker.agent.task_images": {"common.compose.stack_labels"},
     "worker.agent.task_secrets": {"common.model.project_mounts"},
     "worker.engine.task_journals": {"common.model.project_mounts"},

@@ -12,7 +12,7 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 import msgspec
 
@@ -22,6 +22,7 @@ from common.errors import NodeRemoved, ShoalError, Unavailable, describe_error
 from common.model.node import NodeDescription
 from common.protocol.dispatcher import (
     Assign,
+    FromAgent,
     Hello,
     LogChunk,
     LogEnd,
@@ -29,6 +30,7 @@ from common.protocol.dispatcher import (
     Redirect,
     Refused,
     SessionUpdate,
+    ToAgent,
     WarningsChanged,
     Welcome,
 )
@@ -38,7 +40,6 @@ from common.protocol.local_volumes import VolumeReply, VolumeRequest, VolumesCha
 from common.protocol.network_attachments import AttachFailed, FromAgentAttach
 from common.protocol.node_resources import ResourceReport
 from common.protocol.overlay_probes import PathCheck, PathReport
-from common.protocol.port_checks import PortCheck, PortReport
 from common.protocol.shortages import ShortageReport
 from common.protocol.task_usage import UsageReport
 from common.protocol.timeouts import CONNECT_S, WORK_S, retry_backoff
@@ -52,7 +53,13 @@ from worker.agent.manager_picker import ManagerPicker
 from worker.agent.node_tasks import NodeTasks
 from worker.agent.polling import POLL_MAX_S
 from worker.agent.route_gate import RouteGate
-from worker.agent.session import IncompatibleLeader, ManagerUnresponsive, Session, SessionEnded
+from worker.agent.session import (
+    Handler,
+    IncompatibleLeader,
+    ManagerUnresponsive,
+    Session,
+    SessionEnded,
+)
 from worker.agent.task_api_sockets import TaskApiSockets
 from worker.agent.task_manager import Evictions
 from worker.agent.task_secrets import TaskSecrets
@@ -65,6 +72,8 @@ from worker.volumes.cluster_volumes import ClusterVolumes
 from worker.volumes.request_handler import VolumeRequestHandler
 
 log = logging.getLogger(__name__)
+
+M = TypeVar("M", bound=ToAgent)
 
 # After this many timeouts without a connection, each further attempt gets twice as much time as the
 # one before, up to `WORK_S`, because this machine may be slow.
@@ -188,20 +197,20 @@ class Agent:
         membership: Membership,
         host: AgentEnvironment,
         executor: Executor,
-        handlers: AgentComponents,
+        components: AgentComponents,
         *,
         gate: RouteGate,
     ) -> None:
         self._membership = membership
         self._host = host
         self._executor = executor
-        self._networks, self._paths = handlers.networks, handlers.paths
-        self.volumes, self._local_volumes = handlers.volumes, handlers.local_volumes
-        self._files, self.holders = handlers.files, handlers.holders
-        self.spares = handlers.spares
-        self._proxy, self._sockets = handlers.proxy, handlers.sockets
-        self._resources = handlers.resources
-        self._shortages = handlers.shortages
+        self._networks, self._paths = components.networks, components.paths
+        self.volumes, self._local_volumes = components.volumes, components.local_volumes
+        self._files, self.holders = components.files, components.holders
+        self.spares = components.spares
+        self._proxy, self._sockets = components.proxy, components.sockets
+        self._resources = components.resources
+        self._shortages = components.shortages
         self._remotes = ManagerPicker(membership.state.manager_addresses, host.rng)
         self._timeouts = 0  # attempts that timed out since the last successful connection
         self._silent: set[str] = set()  # managers from which the last attempt got no answer
@@ -225,6 +234,14 @@ class Agent:
         self._hints: list[str] = []  # addresses of managers to try next
         self._hinted = asyncio.Event()
         self._heartbeat_s = DESCRIBE_S
+        self._handlers: dict[type, Handler] = {}  # by the kind of message
+
+    def add_handler(self, kind: type[M], handler: Callable[[M], Awaitable[FromAgent]]) -> None:
+        """Let `handler` answer the leader's messages of `kind`, which the agent does not read.
+
+        While it works on one message, further ones of that kind are dropped.
+        """
+        self._handlers[kind] = handler
 
     async def run(self) -> None:
         """Run the tasks of this node until cancelled. After that, their containers continue to run.
@@ -368,7 +385,7 @@ class Agent:
 
     async def _talk_to(self, address: str, stream: Stream) -> Redirect | Refused | None:
         self._described, self._manager = await self._host.describe(), address
-        session = Session(stream, self, self._tasks.reporter, self._host.rng)
+        session = Session(stream, self, self._tasks.reporter, self._host.rng, self._handlers)
         local, stack = self._local_volumes, contextlib.ExitStack()
         try:
             self._moved.clear()
@@ -504,9 +521,6 @@ class Agent:
     async def report_shortages(self, send: Callable[[ShortageReport], Awaitable[None]]) -> None:
         if self._shortages is not None:
             await self._shortages.report(self._host.clock, send)
-
-    async def check_ports(self, check: PortCheck) -> PortReport:
-        return await self._executor.check_ports(check)
 
     async def check_connectivity(
         self, check: PathCheck, send: Callable[[PathReport], Awaitable[None]]

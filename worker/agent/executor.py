@@ -29,16 +29,15 @@ from common.model.task_template import estimate_render_cost
 from common.protocol.api_socket import SOCKET
 from common.protocol.dispatcher import LogLine, LogRequest
 from common.protocol.exec import BackupDownload, ExecRequest
-from common.protocol.port_checks import PortCheck, PortReport
 from common.protocol.task_usage import TaskUsage
 from common.volumes.image_settings import telling_variables
 from common.waiting import at_most
 from worker.agent import container_config, inherited_files
 from worker.agent.connection_draining import drain_connections
+from worker.agent.container_sockets import RunningContainer, may_listen, read_listeners
 from worker.agent.copy_and_port_forward import start_copy_or_forward
 from worker.agent.exec_runner import ExecStartFailed, Process
 from worker.agent.one_off_attach import OneOffRunClients
-from worker.agent.port_checker import PortChecker, RunningContainer, read_listeners
 from worker.agent.system_bind_mounts import adapt_mounts_to_node
 from worker.agent.task_api_sockets import TARGET, TaskApiSockets
 from worker.agent.task_hook import ReadLog, Start, TaskHook
@@ -131,10 +130,6 @@ class Executor(Protocol):
 
         If that is because the task has ended, `container_state` shows its end afterwards.
         """
-        ...
-
-    async def check_ports(self, check: PortCheck) -> PortReport:
-        """Try the targets of published ports (`port_checker.py`)."""
         ...
 
     async def stop(self, task: Task) -> None:
@@ -239,7 +234,6 @@ class EngineExecutor:
         self._containers: dict[str, str] | None = None  # task id -> container id
         self._proven: dict[str, object] = {}  # service id -> what last started or was tried here
         self._failed_stops = PersistentFailures()
-        self._ports = PortChecker(self._running_container)
 
     def warnings(self) -> tuple[str, ...]:
         """Return a warning if a container still runs after many attempts to stop it."""
@@ -413,9 +407,6 @@ class EngineExecutor:
         container = self._find(task_id)
         return container if container and self._has_kernel_sockets(container) else None
 
-    async def check_ports(self, check: PortCheck) -> PortReport:
-        return await self._ports.check(check)
-
     async def listeners(self, task_id: str) -> Listeners | None:
         container = self._find(task_id)
         if container is None or container.record.network_mode != "private":
@@ -435,7 +426,8 @@ class EngineExecutor:
                 await self.wait_changed(task_id, seen)
             return None
 
-    def _running_container(self, task_id: str) -> RunningContainer | None:
+    def running_container(self, task_id: str) -> RunningContainer | None:
+        """Return the task's container, if it runs and has an address on the node's bridge."""
         found = self._find(task_id)
         if found is None or found.state != "running" or not found.bridge_address:
             return None
@@ -554,7 +546,7 @@ class EngineExecutor:
 
     async def cpu_sample(self, task: Task) -> CpuSample | None:
         container = self._find(task.id)
-        if container is None or await self._ports.may_listen(task.id, task.ports):
+        if container is None or await may_listen(self.running_container(task.id), task.ports):
             return None
         return await self._engine.statistics.cpu_sample(container)
 

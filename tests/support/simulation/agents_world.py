@@ -16,6 +16,7 @@ from common.model.cluster import Cluster
 from common.model.node import Node, NodeDescription, NodeState
 from common.model.task import NetworkAttachment, Task, TaskState
 from common.protocol.dispatcher import SessionUpdate, Welcome
+from common.protocol.port_checks import PortCheck
 from common.wire.message_stream import Stream
 from common.wire.rpc import CONNECT_S, unreachable_error
 from manager.ca.authority import node_removed_error
@@ -74,6 +75,7 @@ class Machine:
             handlers, paths=self.paths, resources=self.resources, shortages=self.shortages
         )
         self.agent = Agent(self, host, self.engine, handlers, gate=self.engine)
+        self.agent.add_handler(PortCheck, self.engine.check_ports)
         self._running = asyncio.get_running_loop().create_task(self._run())
 
     async def _run(self) -> None:

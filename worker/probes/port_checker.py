@@ -7,13 +7,9 @@ mode of a port do not matter. The container's list of sockets tells why a connec
 import asyncio
 import dataclasses
 import errno
-from collections.abc import Awaitable, Callable, Collection, Sequence
-from pathlib import Path
-from typing import NamedTuple
+from collections.abc import Awaitable, Callable
 
 from common.asyncio_tasks import read_in_thread
-from common.health.listening_ports import Listeners, lasting
-from common.model.task import PortConfig
 from common.probes import half_open
 from common.probes.http_probe import RESPONSE_S
 from common.protocol.port_checks import (
@@ -29,24 +25,10 @@ from common.protocol.port_checks import (
     TargetPorts,
     TriedPorts,
 )
-from worker.network import proc_net_sockets, socket_diag
-from worker.network.proc_net_sockets import SocketEntry
-from worker.network.sandbox.nft_rules import RESOLVER
+from worker.agent.container_sockets import RunningContainer, Sockets, read_sockets
 
 _AT_ONCE = 4  # tasks
 _RANGE_MIN = 5  # so many adjacent ports are a range, whose ports open and close on demand
-
-
-class RunningContainer(NamedTuple):
-    pid: int
-    address: str  # on the node's bridge
-    has_kernel_sockets: bool = True
-
-
-class Sockets(NamedTuple):
-    listening: tuple[SocketEntry, ...] = ()
-    unaccepted: tuple[SocketEntry, ...] = ()
-    serves_udp: bool = False  # at a published port
 
 
 @dataclasses.dataclass
@@ -55,27 +37,6 @@ class _History:
     faults: dict[int, str] = dataclasses.field(default_factory=dict)  # port -> kind, or ""
     # (port, client) -> when the connection was first seen in the backlog
     waiting: dict[tuple[int, str], float] = dataclasses.field(default_factory=dict)
-
-
-def read_sockets(pid: int, ports: TargetPorts) -> Sockets:
-    """This function blocks, and raises OSError if the process has ended."""
-    directory = Path(f"/proc/{pid}/net")
-    listening = proc_net_sockets.listening_sockets(directory)
-    has_backlog = any(one.queued and one.port in ports.tcp for one in listening)
-    return Sockets(
-        tuple(one for one in listening if str(one.address) != RESOLVER),
-        tuple(proc_net_sockets.unaccepted_connections(directory)) if has_backlog else (),
-        bool(ports.udp and ports.udp & proc_net_sockets.udp_ports(directory)),
-    )
-
-
-def read_listeners(pid: int, exposed: Collection[int]) -> Listeners:
-    """Call this in a thread of its own. Raises OSError if the process has ended."""
-    sockets = socket_diag.listening_sockets(pid)
-    return Listeners(
-        reachable=lasting((one.port for one in sockets if not one.address.is_loopback), exposed),
-        on_loopback=lasting((one.port for one in sockets if one.address.is_loopback), exposed),
-    )
 
 
 class PortChecker:
@@ -110,30 +71,13 @@ class PortChecker:
         await asyncio.gather(*(work() for _ in range(_AT_ONCE)))
         return PortReport(faults=tuple(faults[:FAULTS_MAX]), tried=tuple(tried[:FAULTS_MAX]))
 
-    async def may_listen(self, task_id: str, published: Sequence[PortConfig]) -> bool:
-        """Whether the task has opened one of these ports at any address, or that cannot be seen."""
-        if not published:
-            return False
-        container = self._find(task_id)
-        if container is None or not container.has_kernel_sockets:
-            return True
-        ports = TargetPorts(
-            tcp=frozenset(port.target_port for port in published if port.protocol == "tcp"),
-            udp=frozenset(port.target_port for port in published if port.protocol == "udp"),
-        )
-        try:
-            sockets = await read_in_thread(read_sockets, container.pid, ports)
-        except OSError:
-            return True
-        return sockets.serves_udp or any(socket.port in ports.tcp for socket in sockets.listening)
-
     async def _check_task(
         self, container: RunningContainer, task_id: str, ports: TargetPorts
     ) -> PortReport:
         history, sockets = self._histories[container], Sockets()
         if container.has_kernel_sockets:
             try:
-                sockets = await read_in_thread(read_sockets, container.pid, ports)
+                sockets = await read_in_thread(read_sockets, container.pid, ports.tcp, ports.udp)
             except OSError:
                 return PortReport(faults=())
         bound = {one.port for one in sockets.listening}

@@ -7,12 +7,12 @@ import socket
 
 import pytest
 
-from common.model.task import PortConfig
 from common.probes import half_open
 from common.protocol.port_checks import CLOSED, STALLED, UNREACHABLE, PortCheck, TargetPorts
 from tests.support.ports import free_port
-from worker.agent import port_checker
-from worker.agent.port_checker import PortChecker, RunningContainer
+from worker.agent.container_sockets import RunningContainer
+from worker.probes import port_checker
+from worker.probes.port_checker import PortChecker
 
 pytestmark = pytest.mark.real_time
 OWN = "127.0.0.2"
@@ -49,16 +49,6 @@ async def test_the_program_does_not_see_the_checks(server, port):
             server.accept()[0].close()
             accepted += 1
     assert accepted < 5  # the handshake completes if this process stalls in the middle of it
-
-
-async def test_a_program_listens_once_it_has_opened_a_published_port_at_any_address(port):
-    published = [PortConfig(target_port=port)]
-    with socket.create_server(("127.0.0.1", free_port())):
-        assert not await checker().may_listen("t", published)
-        assert not await checker().may_listen("t", [])
-    with socket.create_server(("127.0.0.1", port)):
-        assert await checker().may_listen("t", published)
-    assert await checker(has_kernel_sockets=False).may_listen("t", published)
 
 
 async def test_a_listener_that_dies_counts_although_another_port_works(server, port):
