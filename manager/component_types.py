@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from manager.backups.runner import BackupRunner
     from manager.control.loop import Loop
     from manager.dispatcher.dispatcher import Dispatcher
+    from manager.history.shortages import ShortageRecorder
     from manager.verdicts.port_checks import PortChecks
     from manager.verdicts.route_checks import RouteChecks
     from manager.volume_operations.reverts import VolumeReverts
@@ -35,8 +36,9 @@ class Runnable(Protocol):
 class LeaderComponents(msgspec.Struct, frozen=True):
     """The components of a manager that run only while it leads.
 
-    Each time that the manager becomes the leader, it creates them again. `volume_moves`, `ports`
-    and `backups` are also among `others`. The API uses the fields from `volume_moves` on.
+    Each time that the manager becomes the leader, it creates them again. `volume_moves`, `ports`,
+    `shortages` and `backups` are also among `others`. The API uses the fields from `volume_moves`
+    on.
     """
 
     dispatcher: "Dispatcher"
@@ -48,6 +50,7 @@ class LeaderComponents(msgspec.Struct, frozen=True):
     notifier: "Notifier"  # its `run` needs the manager's history
     routes: "RouteChecks"  # its monitor needs the manager's connections to nodes
     ports: "PortChecks"
+    shortages: "ShortageRecorder"
     backups: "BackupRunner"
     plans: "BackupPlans"
 

@@ -9,6 +9,7 @@ from common.csi import client as csi
 from common.docker.docker_plugins import DockerPlugins
 from common.ids import IdGenerator
 from common.protocol.port_checks import PortReport
+from common.protocol.shortages import ShortageReport
 from common.to_process import run_in_process
 from manager import leader_loops
 from manager.acme.acme_client import AcmeClient
@@ -39,6 +40,7 @@ from manager.deployments.release_watcher import ReleaseWatcher
 from manager.dispatcher.assignments.secret_plugin_client import plugin_secret_fetcher
 from manager.dispatcher.dispatcher import Dispatcher
 from manager.dispatcher.liveness.tcp_probe import accepts_connections
+from manager.history.shortages import ShortageRecorder
 from manager.orchestrator.autoscale import Autoscaler
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.cron_jobs import CronJobs
@@ -108,6 +110,9 @@ class ManagerComponents:
         own_id = next((manager.node_id for manager in managers if manager.leader), "")
         ports = PortChecks(self._store, dispatcher.queue_message)
         dispatcher.add_handler(PortReport, ports.on_report)
+        shortages = ShortageRecorder(self._store, self._clock)
+        dispatcher.add_handler(ShortageReport, shortages.on_report)
+        dispatcher.add_observer(shortages)
         monitor = RouteMonitor(self._store, self._clock, own_id, ports, dispatcher.stops)
         route_checks = RouteChecks(self._store, self._clock, monitor)
         asks = dispatcher.local_volumes
@@ -133,6 +138,7 @@ class ManagerComponents:
             moves,
             route_checks,
             ports,
+            shortages,
             AbandonedCopies(self._store, asks),
             StackExpirer(self._store, self.api.stacks, asks, self._clock),
             VolumeSizeRecorder(self._store, asks),
@@ -158,9 +164,10 @@ class ManagerComponents:
             volume_moves=moves,
             restores=restores,
             returns=returns,
-            notifier=self._create_notifier(dispatcher, monitor, ports),
+            notifier=self._create_notifier(dispatcher, monitor, ports, shortages),
             routes=route_checks,
             ports=ports,
+            shortages=shortages,
             backups=backups,
             plans=BackupPlans(store=self._store, asks=asks, ids=self._ids, own_id=own_id),
         )
@@ -199,7 +206,11 @@ class ManagerComponents:
         ]
 
     def _create_notifier(
-        self, dispatcher: Dispatcher, monitor: RouteMonitor, ports: PortChecks
+        self,
+        dispatcher: Dispatcher,
+        monitor: RouteMonitor,
+        ports: PortChecks,
+        shortages: ShortageRecorder,
     ) -> Notifier:
         return Notifier(
             store=self._store,
@@ -209,5 +220,5 @@ class ManagerComponents:
             monitor=monitor,
             port_faults=ports.faults,
             resources=lambda: dispatcher.resources.by_node,
-            pressure=dispatcher.shortages.pressure.copy,
+            pressure=shortages.pressure.copy,
         )

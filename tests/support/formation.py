@@ -31,6 +31,7 @@ from manager.ca.join_tokens import new_token
 from manager.component_types import LeaderComponents
 from manager.deployments.compose_rules import ComposeRules
 from manager.dispatcher.dispatcher import Dispatcher
+from manager.history.shortages import ShortageRecorder
 from manager.leader_loops import service_loops
 from manager.raft.node import RaftNode
 from manager.routes.route_table import RouteTable
@@ -100,6 +101,7 @@ class Parts:
         )  # the allocator gives nodes their subnets
         unused = dict.fromkeys(LeaderComponents.__struct_fields__[3:])
         unused["ports"] = PortChecks(self._store, dispatcher.queue_message)
+        unused["shortages"] = ShortageRecorder(self._store, self._clock)
         return LeaderComponents(dispatcher, [*loops, rotating], [self._failing], **unused)
 
 

@@ -112,7 +112,6 @@ CORE_IMPORTS_OF_PLATFORM = {
         "common.protocol.route_table",
     },
     "manager.dispatcher.assignments.previews": {"common.model.stack"},
-    "manager.dispatcher.dispatcher": {"manager.history.shortages"},
     "manager.dispatcher.requests.one_off_runs": {"common.model.stack_run"},
     "manager.dispatcher.store_watcher": {"common.model.stack"},
     "manager.orchestrator.kept_volumes": {"manager.queries.kept_files"},

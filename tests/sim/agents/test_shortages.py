@@ -11,6 +11,7 @@ from common.ids import IdGenerator
 from common.model.alert import Consumer, Incident, Shortage, ShortageKind
 from common.protocol.shortages import ENTRIES_MAX, CountedShortage, Growth, ShortageReport
 from common.protocol.validate_agent_reports import is_valid_shortage_report
+from manager.history.shortages import ShortageRecorder
 from tests.support.fakes.memory_proposer import START, LoopClock
 from tests.support.simulation.agents_world import AgentsWorld, Machine
 from worker.pressure.shortage_log import ShortageLog
@@ -21,6 +22,15 @@ class World(AgentsWorld):
         super().__init__(directory, seed, nodes)
         for machine in self.machines:
             machine.shortages = ShortageLog(IdGenerator(self.rng))
+
+    async def _run_term(self) -> None:
+        recorder = ShortageRecorder(self.store, LoopClock())
+        self.dispatcher.add_handler(ShortageReport, recorder.on_report)
+        self.dispatcher.add_observer(recorder)
+        self.pressure = recorder.pressure
+        async with asyncio.TaskGroup() as group:
+            group.create_task(recorder.run())
+            await self.dispatcher.run()
 
     def counts(self) -> Counter[tuple[str, str]]:
         counts = Counter[tuple[str, str]]()
@@ -72,6 +82,17 @@ async def test_a_flood_keeps_the_latest_victims(tmp_path: Path) -> None:
             kill(world.machines[0], str(number))
         await world.until(world.counts)
         assert {int(name) for _, name in world.counts()} == {*range(1000 - ENTRIES_MAX, 1000)}
+
+
+async def test_the_pressure_of_a_node_is_known_until_it_is_down(tmp_path: Path) -> None:
+    world = World(tmp_path, seed=1, nodes=1)
+    [machine] = world.machines
+    machine.shortages = None  # so that only its hello tells of the node
+    async with world.running():
+        await asyncio.sleep(5)
+        assert machine.id in world.pressure
+        await machine.stop()
+        await world.until(lambda: not world.pressure)
 
 
 SHORTAGE = Shortage(kind=ShortageKind.NODE_MEMORY, at=START)

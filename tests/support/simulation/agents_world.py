@@ -230,9 +230,12 @@ class AgentsWorld:
 
     def lead(self) -> None:
         self.dispatcher = self._dispatcher()
-        self._term = asyncio.get_running_loop().create_task(self.dispatcher.run())
+        self._term = asyncio.get_running_loop().create_task(self._run_term())
         self.leads = True
         self.lead_since = asyncio.get_running_loop().time()
+
+    async def _run_term(self) -> None:
+        await self.dispatcher.run()
 
     async def end_term(self) -> None:
         self.leads = False
