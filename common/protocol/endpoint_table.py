@@ -198,14 +198,6 @@ class UnorderedDigest:
         return f"{self._sum:032x}"
 
 
-def table_digest(items: Iterable[NetworkItem]) -> str:
-    """Return the digest of a whole endpoint table."""
-    total = UnorderedDigest()
-    for item in items:
-        total.add(item)
-    return total.hex
-
-
 def _fingerprint(item: object) -> int:
     return int.from_bytes(hashlib.blake2b(_encoder.encode(item), digest_size=16).digest(), "big")
 

@@ -86,11 +86,6 @@ def _without_parameters(data: object, kind: Any) -> object:
     return {name: v for name, v in data.items() if name.lower() in fields or not name[:1].islower()}
 
 
-def parse_json(raw: bytes, kind: type[T]) -> T:
-    """Return the JSON text `raw` as an object of type `kind`. Raises Invalid, NotSupported."""
-    return convert_json(_decoded(raw), kind)
-
-
 def _decoded(raw: bytes) -> object:
     if not raw:
         raise Invalid("the request has no body; send a JSON object")
@@ -100,14 +95,6 @@ def _decoded(raw: bytes) -> object:
         raise Invalid(f"the request's body is not JSON: {error}") from error
     except RecursionError as error:
         raise Invalid("the request's body is nested too deeply") from error
-
-
-def convert_json(data: object, kind: type[T]) -> T:
-    """Return `data`, decoded from JSON, as an object of type `kind`.
-
-    Raises Invalid, NotSupported.
-    """
-    return _made(_cleaned(data, kind), kind)
 
 
 def _made(data: object, kind: type[T]) -> T:

@@ -28,6 +28,7 @@ from common.protocol.endpoint_table import (
     Subnet,
     entry_key,
 )
+from tests.support.stale_flows import flush_stale_flows
 from worker.network.controller.controller import NetworkController
 from worker.network.model import Attachment, Sandbox, SandboxSpec
 
@@ -163,7 +164,7 @@ class Lab:
 
     async def _apply(self, change: NetworkChange) -> None:
         await asyncio.gather(*(node.networks.apply(change) for node in self.nodes))
-        await asyncio.gather(*(node.networks.flush_stale_flows() for node in self.nodes))
+        await asyncio.gather(*(flush_stale_flows(node.networks) for node in self.nodes))
 
     async def serve(self, sandbox: Sandbox, name: str, port: int = 80) -> Server:
         """Run the test server in a sandbox until the lab ends."""

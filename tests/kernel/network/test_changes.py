@@ -14,7 +14,6 @@ from common.protocol.endpoint_table import (
     Peer,
     ServiceEntry,
     Subnet,
-    table_digest,
 )
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.flows import PORT, FakeUpstream, endpoint, flow_to, heard, say, service
@@ -33,6 +32,7 @@ from tests.kernel.network.rig import (
     sh,
     spec,
 )
+from tests.support.table_digest import table_digest
 from worker.network.model import SandboxSpec
 
 pytestmark = pytest.mark.root

@@ -10,6 +10,7 @@ from common.protocol.endpoint_table import NetworkChange, entry_key
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.flows import endpoint, flow_to, say, service
 from tests.kernel.network.rig import DEADLINE_S, ask, enter, spec
+from tests.support.stale_flows import flush_stale_flows
 from worker.network.conntrack_cleanup import ConntrackSweep
 from worker.network.controller import conntrack_sweeper
 from worker.network.netlink import conntrack, nft
@@ -79,7 +80,7 @@ async def test_nothing_waits_for_a_search_and_the_next_one_serves_all(
         await networks.open_sandbox(spec(f"new{number}", f"10.0.1.{number}"))
     assert searched == [None]
     go_on.set()
-    await networks.flush_stale_flows()
+    await flush_stale_flows(networks)
     assert searched == [None, None]
 
 

@@ -12,6 +12,7 @@ from common.protocol.endpoint_table import PublishedPort
 from tests.kernel.network.conftest import MakeLab
 from tests.kernel.network.flows import say
 from tests.kernel.network.rig import NETWORK, Lab, Service, enter, sh, spec
+from tests.support.stale_flows import flush_stale_flows
 from worker.network.model import HostPort, Sandbox
 from worker.network.netlink import conntrack
 
@@ -112,7 +113,7 @@ async def test_udp_senders_reach_the_host_port_of_a_new_container(make_lab: Make
                 spec(name, "10.0.1.10", host_ports=(port,))
             )
             await lab.serve(box, name)
-            await lab.nodes[0].networks.flush_stale_flows()
+            await flush_stale_flows(lab.nodes[0].networks)
             assert await heard(flows) == {name}
             await lab.nodes[0].networks.close_sandbox(name)
-            await lab.nodes[0].networks.flush_stale_flows()
+            await flush_stale_flows(lab.nodes[0].networks)

@@ -19,12 +19,13 @@ from common.model.node import NodeDescription
 from common.model.task import Task
 from common.model.task_template import build_template_context, expand
 from common.protocol.dispatcher import LogLine, LogRequest
-from common.protocol.endpoint_table import NetworkChange, NetworkItem, entry_key, table_digest
+from common.protocol.endpoint_table import NetworkChange, NetworkItem, entry_key
 from common.protocol.exec import ExecRequest
 from common.protocol.local_volumes import VolumeReply, VolumeRequest
 from common.protocol.port_checks import PortCheck, PortReport
 from common.protocol.task_usage import TaskUsage
 from common.reason_codes import Cause
+from tests.support.table_digest import table_digest
 from worker.agent.agent import AgentComponents
 from worker.agent.exec_runner import ExecStartFailed, Process
 from worker.agent.image_peers import ImagePeerLookup

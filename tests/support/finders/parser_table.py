@@ -53,6 +53,7 @@ from tests.support import dns_wire
 from tests.support.finders.dockerfile_plan import carry_out
 from tests.support.finders.fuzz import Parser
 from tests.support.finders.inner_parsers import INNER_PARSERS
+from tests.support.request_bodies import parse_json
 from worker import signals
 from worker.builder import chmod_flag, git_source
 from worker.dockerfile import shell_lexer
@@ -279,7 +280,7 @@ PARSERS = {
          + stream_format.encode(stream_format.Failed("why"))],
     ),
     "api_body": Parser(
-        lambda data: params.parse_json(data, ContainerCreate),
+        lambda data: parse_json(data, ContainerCreate),
         [b'{"image":"a","Cmd":"b","ExposedPorts":{"80/tcp":{}},"HostConfig":{"Memory":1}}'],
     ),
     # values in requests

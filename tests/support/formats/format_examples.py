@@ -39,7 +39,6 @@ from common.protocol.endpoint_table import (
     ServiceEntry,
     Subnet,
     UnorderedDigest,
-    table_digest,
 )
 from common.wire.frames import FrameSender
 from manager.raft.keyring import AutolockKeyWrapper, format_unlock_key
@@ -67,6 +66,7 @@ from node.daemon_directories import make_directories, pair_state_and_run_dirs
 from node.membership.peer_api.cluster_listener import ClusterListener
 from tests.support.fakes.fake_shim import FakeShim, Kept, fake_engine
 from tests.support.formats.format_shapes import plain
+from tests.support.table_digest import table_digest
 from worker.agent.task_db import TaskDatabase
 from worker.engine.config import oci_spec
 from worker.engine.config.devices import ResolvedDevices

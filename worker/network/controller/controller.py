@@ -329,10 +329,6 @@ class NetworkController:
             ended=ended,
         )
 
-    async def flush_stale_flows(self) -> None:
-        """Make conntrack forget stale connections now. Otherwise, that happens in a moment."""
-        await self._sweeper.sweep()
-
     @property
     def warnings(self) -> tuple[str, ...]:
         """Return a warning for each feature that does not work on this node as users may expect."""

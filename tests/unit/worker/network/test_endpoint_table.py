@@ -18,8 +18,8 @@ from common.protocol.endpoint_table import (
     PublishedPort,
     ServiceEntry,
     entry_key,
-    table_digest,
 )
+from tests.support.table_digest import table_digest
 from worker.network.endpoint_table import EVERYWHERE, EndpointTable, RemoteEndpoint, TableChanges
 from worker.network.overlay import encryption
 

@@ -36,13 +36,13 @@ from common.protocol.endpoint_table import (
     ServiceEntry,
     UnorderedDigest,
     entry_key,
-    table_digest,
 )
 from manager.dispatcher.assignments.assignments import Assignments
 from manager.routes.route_table import RouteTable
 from manager.specs import revisions
 from tests.support import build
 from tests.support.simulation.assignments import load
+from tests.support.table_digest import table_digest
 from worker.network.dns.name_resolution import LookupResult, NetworkScope, lookup
 from worker.network.endpoint_table import EndpointTable
 

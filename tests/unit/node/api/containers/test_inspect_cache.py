@@ -11,8 +11,8 @@ import pytest
 from common.model.base import to_json
 from common.model.container import ContainerConfig, ContainerCreate, HostConfig
 from node.api.containers.inspect_cache import CACHED_MAX, InspectCache
-from node.api.server import params
 from node.api.server.api_versions import CONTAINER, NEWEST, parse_version
+from tests.support.request_bodies import convert_json
 from worker.engine.config import oci_spec
 from worker.engine.inspect import container_summary, inspect_container
 from worker.engine.model.container import (
@@ -89,7 +89,7 @@ def test_inspect_shows_the_defaults_of_host_options() -> None:
     assert host["Binds"] is None
     assert (host["Memory"], host["Privileged"], host["IpcMode"]) == (0, False, "private")
     assert "Mounts" not in host, "Docker leaves it out"
-    asked = params.convert_json({"Image": "web", "HostConfig": host}, ContainerCreate)
+    asked = convert_json({"Image": "web", "HostConfig": host}, ContainerCreate)
     expected = msgspec.structs.replace(
         oci_spec.effective_host_config(HostConfig()), runtime="shoal"
     )

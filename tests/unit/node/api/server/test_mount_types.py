@@ -3,7 +3,7 @@
 import pytest
 
 from common.model.task import ContainerSpec
-from node.api.server import params
+from tests.support.request_bodies import convert_json
 
 
 @pytest.mark.parametrize(("source", "kind"), [("/srv", "bind"), ("data", "volume"), ("", "volume")])
@@ -12,6 +12,4 @@ def test_a_path_is_bound_and_a_name_stays_a_volume(
     source: str, kind: str, fields: dict[str, str]
 ) -> None:
     mount = {"Source": source, "Target": "/data", **fields}
-    assert (
-        params.convert_json({"Image": "a", "Mounts": [mount]}, ContainerSpec).mounts[0].type == kind
-    )
+    assert convert_json({"Image": "a", "Mounts": [mount]}, ContainerSpec).mounts[0].type == kind

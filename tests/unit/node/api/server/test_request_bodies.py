@@ -14,6 +14,7 @@ from common.protocol import dispatcher
 from node.api.cluster.nodes import NodeUpdate
 from node.api.images import build, platforms
 from node.api.server import params
+from tests.support.request_bodies import convert_json, parse_json
 
 
 def request(query: str) -> web.Request:
@@ -22,24 +23,22 @@ def request(query: str) -> web.Request:
 
 def test_the_case_of_field_names_in_request_bodies_is_ignored() -> None:
     """Go ignores the case of names, and docker-py relies on that."""
-    found = params.convert_json(
-        {"image": "a", "hostConfig": {"MEMORY": 5, "nosuch": 0}}, ContainerCreate
-    )
+    found = convert_json({"image": "a", "hostConfig": {"MEMORY": 5, "nosuch": 0}}, ContainerCreate)
     assert (found.image, found.host_config.memory) == ("a", 5)
     points = {"EndpointsConfig": {"Net": {"aliases": ["b"]}}}
-    spec = params.convert_json({"NetworkingConfig": points}, ContainerCreate)
+    spec = convert_json({"NetworkingConfig": points}, ContainerCreate)
     assert spec.networking_config is not None
     assert (spec.networking_config.endpoints_config or {})["Net"].aliases == ("b",)  # type: ignore[union-attr]
     points["EndpointsConfig"]["Net"] = {"EndpointID": "1"}  # type: ignore[dict-item]
     # clients may send what `inspect` returned
-    params.convert_json({"NetworkingConfig": points}, ContainerCreate)
+    convert_json({"NetworkingConfig": points}, ContainerCreate)
     points["EndpointsConfig"]["Net"] = {"Bogus": 1}  # type: ignore[dict-item]
     with pytest.raises(NotSupported, match=r"EndpointsConfig\.Net\.Bogus = 1"):
-        params.convert_json({"NetworkingConfig": points}, ContainerCreate)
+        convert_json({"NetworkingConfig": points}, ContainerCreate)
 
 
 def test_fields_with_null_get_their_default_values() -> None:
-    spec = params.convert_json(
+    spec = convert_json(
         {"Name": "web", "Labels": None, "TaskTemplate": {"Networks": None}}, ServiceSpec
     )
     assert (spec.name, spec.labels, spec.task_template.networks) == ("web", {}, ())
@@ -49,7 +48,7 @@ def test_mapping_keys_with_null_as_value_are_kept() -> None:
     host = {"Tmpfs": {"/run": None}, "PortBindings": {"80/tcp": None}}
     asked = {"Volumes": {"/data": None}, "Labels": {"a": None}, "HostConfig": host}
     asked["NetworkingConfig"] = {"EndpointsConfig": {"net1": None}}
-    found = params.convert_json(asked, ContainerCreate)
+    found = convert_json(asked, ContainerCreate)
     assert list(found.networking_config.endpoints_config) == ["net1"]
     assert (found.volumes, found.labels) == ({"/data": {}}, {"a": ""})
     assert found.host_config.tmpfs == {"/run": ""}
@@ -58,12 +57,12 @@ def test_mapping_keys_with_null_as_value_are_kept() -> None:
 
 def test_the_error_about_a_wrong_type_names_the_field() -> None:
     with pytest.raises(Invalid, match=r"TaskTemplate.ContainerSpec.Image"):
-        params.convert_json({"TaskTemplate": {"ContainerSpec": {"Image": 3}}}, ServiceSpec)
+        convert_json({"TaskTemplate": {"ContainerSpec": {"Image": 3}}}, ServiceSpec)
 
 
 def test_the_error_about_a_wrong_enum_value_lists_the_valid_values() -> None:
     with pytest.raises(Invalid, match="Availability: invalid enum value 'off'; use active or paus"):
-        params.convert_json({"Availability": "off"}, NodeSpec)
+        convert_json({"Availability": "off"}, NodeSpec)
 
 
 @pytest.mark.parametrize(
@@ -79,12 +78,12 @@ def test_a_node_update_without_role_or_availability_is_refused(
 ) -> None:
     """With a default role, draining a manager would demote it."""
     with pytest.raises(Invalid, match=says):
-        params.convert_json(sent, NodeUpdate).to_spec()
+        convert_json(sent, NodeUpdate).to_spec()
 
 
 def test_a_request_body_that_is_a_list_is_refused() -> None:
     with pytest.raises(Invalid, match="the request's body: expected object, got array"):
-        params.convert_json([], ServiceSpec)
+        convert_json([], ServiceSpec)
 
 
 @pytest.mark.parametrize(
@@ -98,14 +97,14 @@ def test_a_request_body_that_is_a_list_is_refused() -> None:
 )
 def test_request_bodies_that_are_not_json_are_refused(raw: bytes, words: str) -> None:
     with pytest.raises(Invalid, match=words):
-        params.parse_json(raw, ServiceSpec)
+        parse_json(raw, ServiceSpec)
 
 
 @pytest.mark.parametrize("number", [2**63, -(2**63) - 1, 10**30, 10**400])
 def test_numbers_that_need_more_than_64_bits_are_refused(number: int) -> None:
     limits = {"TaskTemplate": {"Resources": {"Limits": {"MemoryBytes": number}}}}
     with pytest.raises(Invalid, match=r"Limits\.MemoryBytes = .* is out of range"):
-        params.convert_json(limits, ServiceSpec)
+        convert_json(limits, ServiceSpec)
 
 
 @pytest.mark.parametrize("kind", ["text/plain", "application/x-www-form-urlencoded"])
@@ -133,21 +132,19 @@ async def test_parameters_that_are_repeated_in_the_body_are_ignored() -> None:
 
 def test_unknown_fields_with_a_value_are_refused() -> None:
     with pytest.raises(NotSupported, match=r"HostConfig\.Colour = .*leave it out"):
-        params.convert_json({"Image": "a", "HostConfig": {"Colour": "red"}}, ContainerCreate)
+        convert_json({"Image": "a", "HostConfig": {"Colour": "red"}}, ContainerCreate)
 
 
 def test_unknown_fields_inside_lists_are_refused() -> None:
     mounts = [{"Type": "bind", "Target": "/x", "BindOptions": {"Colour": "red"}}]
     with pytest.raises(NotSupported, match=r"HostConfig\.Mounts\[0\]\.BindOptions\.Colour"):
-        params.convert_json({"HostConfig": {"Mounts": mounts}}, ContainerCreate)
+        convert_json({"HostConfig": {"Mounts": mounts}}, ContainerCreate)
 
 
 @pytest.mark.parametrize("nothing", [None, "", 0, -1, False, [], {}, [0, 0], "default", {"a": ""}])
 def test_unknown_fields_with_an_empty_value_are_ignored(nothing: object) -> None:
     """Clients send complete structs, in which most fields are empty."""
-    spec = params.convert_json(
-        {"Image": "a", "HostConfig": {"BlkioThing": nothing}}, ContainerCreate
-    )
+    spec = convert_json({"Image": "a", "HostConfig": {"BlkioThing": nothing}}, ContainerCreate)
     assert spec.image == "a"
 
 

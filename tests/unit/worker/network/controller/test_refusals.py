@@ -23,6 +23,7 @@ from common.protocol.endpoint_table import (
     Subnet,
 )
 from tests.support.fakes.fake_kernel import FakeKernel
+from tests.support.stale_flows import flush_stale_flows
 from tests.unit.worker.network.refusing_kernel import (
     OTHER,
     PORT,
@@ -176,7 +177,7 @@ async def test_an_address_is_released_only_when_no_published_port_uses_it(
 
     async def work(networks: NetworkController) -> None:
         await (networks.set_attachments("box", (two,)) if moves else networks.close_sandbox("box"))
-        await networks.flush_stale_flows()  # or it depends on chance whether this is refused
+        await flush_stale_flows(networks)  # or it depends on chance whether this is refused
 
     number, refused = 0, True
     while refused:
