@@ -5,23 +5,24 @@
     main-job  starts, updates and lists tasks on three lab machines; needs root
     release   deploys changed lines as `bench.release` does; needs root, haproxy and sshd
 
-Both versions take turns. `scale` and `store` call the inside of the code, so each version runs its
-own copy of them. They are one process each, and take their turns on one core, in the kernel's time
-slices. The exit code is 1 if a median is more than 1.15 times that of the release.
+Both versions run at once on one core, and so take turns in the kernel's time slices. `scale` and
+`store` call the inside of the code, so each version runs its own copy of them. The exit code is 1
+if the median turn takes more than 1.15 times the CPU time of the release.
 """
 
 import argparse
 import compileall
 import contextlib
+import multiprocessing
 import os
 import re
 import resource
-import statistics
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -54,11 +55,12 @@ print(time.process_time() - began)
 SHOAL = "from cli.start import main; main()"
 
 Figures = dict[str, float]  # what was measured -> seconds of CPU time
-Measure = Callable[[Path], Figures]  # takes the directory of a version's code
+Meet = Callable[[], object]  # waits until the other version has come as far
+Measure = Callable[[Path, Meet], Figures]  # takes the directory of a version's code
 
 
 class Comparison(NamedTuple):
-    """The medians of one figure."""
+    """One figure of both versions, in one turn."""
 
     what: str
     before: float
@@ -74,7 +76,7 @@ class Comparison(NamedTuple):
 
 
 def compare(before: Sequence[Figures], now: Sequence[Figures]) -> list[Comparison]:
-    """Compare the turns of both versions. Raises ValueError if a figure was not measured."""
+    """Return each figure's turn with the median ratio. Raises ValueError if one is missing."""
     turns = [*before, *now]
     names = dict.fromkeys(name for turn in turns for name in turn)
     if not (before and now and names):
@@ -83,20 +85,12 @@ def compare(before: Sequence[Figures], now: Sequence[Figures]) -> list[Compariso
         if any(turn.get(name, 0) <= 0 for turn in turns):
             raise ValueError(f"a turn has no CPU time for {name!r}")
 
-    def median(name: str, side: Sequence[Figures]) -> float:
-        return statistics.median(turn[name] for turn in side)
+    def median(name: str) -> Comparison:
+        pairs = zip(before, now, strict=True)
+        rows = [Comparison(name, old[name], new[name]) for old, new in pairs]
+        return sorted(rows, key=lambda row: row.ratio)[len(rows) // 2]
 
-    return [Comparison(name, median(name, before), median(name, now)) for name in names]
-
-
-def in_turns(measure: Measure, old: Path, turns: int) -> list[Comparison]:
-    figures: dict[Path, list[Figures]] = {old: [], release.PRESENT: []}
-    order = list(figures)
-    for _ in range(turns):
-        for code in order:
-            figures[code].append(measure(code))
-        order.reverse()  # or a computer that gets busier would always favour the same version
-    return compare(figures[old], figures[release.PRESENT])
+    return [median(name) for name in names]
 
 
 def on_one_core(measure: Measure, old: Path, turns: int) -> list[Comparison]:
@@ -105,63 +99,82 @@ def on_one_core(measure: Measure, old: Path, turns: int) -> list[Comparison]:
     On a shared host, the same work takes a third more or less CPU time from one minute to the
     next. Processes that share a core meet the same speed.
     """
-    core = max(os.sched_getaffinity(0))
-
-    def pinned(code: Path) -> Figures:
-        os.sched_setaffinity(0, {core})  # only this thread, and the processes that it starts
-        return measure(code)
-
-    with ThreadPoolExecutor(2) as threads:
-        pairs = [list(threads.map(pinned, (old, release.PRESENT))) for _ in range(turns)]
+    pairs = [_turn(measure, old) for _ in range(turns)]
     return compare([before for before, _ in pairs], [now for _, now in pairs])
 
 
-def scale(what: str, code: Path) -> Figures:
+def _turn(measure: Measure, old: Path) -> list[Figures]:
+    # Each version needs a process, because the kernel adds up the CPU time of a process's children.
+    with multiprocessing.Manager() as shared, ProcessPoolExecutor(2) as processes:
+        both = shared.Barrier(2)
+        sides = [processes.submit(_side, measure, code, both) for code in (old, release.PRESENT)]
+    for side in sides:
+        error = side.exception()
+        if error and not isinstance(error, threading.BrokenBarrierError):
+            raise error
+    return [side.result() for side in sides]
+
+
+def _side(measure: Measure, code: Path, both: threading.Barrier) -> Figures:
+    os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
+    try:
+        both.wait()
+        return measure(code, both.wait)
+    except BaseException:
+        both.abort()  # or the other version would wait for ever, and keep its lab
+        raise
+
+
+def scale(what: str, code: Path, meet: Meet) -> Figures:
     said = _python(code, "-m", "bench.scale", "--here", *SCALE_CASES[what].split())
     return {what: sum(map(float, re.findall(r"([\d.]+) s CPU", said)))}
 
 
-def store(code: Path) -> Figures:
+def store(code: Path, meet: Meet) -> Figures:
     return {"writes, reads and watchers": float(_python(code, "-c", STORE))}
 
 
-def main_job(code: Path) -> Figures:
+def main_job(code: Path, meet: Meet) -> Figures:
     with _lab(code) as cluster:
         cluster.up(3)
         story, first = Scenario(cluster, lambda line: None), cluster.machines[0]
         story.load_images()
         first.api.post("/networks/create", {"Name": NETWORK, "Driver": "overlay"})
         service = LabService(story, 30)
+        meet()
         before = cpu_time(cluster.machines)
-        service.create()
-        service.update()
-        service.update()
+        for step in (service.create, service.update, service.update):
+            step()
+            meet()
         daemons = cpu_time(cluster.machines) - before
         before = _commands_cpu_time()
         for command in ("node ls", "service ls", f"service ps {SERVICE}") * 3:
             _python(code, "-c", SHOAL, "-H", first.host, *command.split())
+            meet()
         commands = _commands_cpu_time() - before
     return {"daemons: 30 tasks, two updates": daemons, "commands that list": commands}
 
 
-def small_release(code: Path) -> Figures:
+def small_release(code: Path, meet: Meet) -> Figures:
     with _lab(code) as cluster:
         site = shoal_site(cluster, large=False)
         site.shell.environment["PYTHONPATH"] = str(code)
         site.deploy("first")
+        meet()
         daemons, commands = cpu_time(cluster.machines), _commands_cpu_time()
         for line in ("second", "third"):
             site.deploy(line)
+            meet()
         commands = _commands_cpu_time() - commands
         daemons = cpu_time(cluster.machines) - daemons
     return {"daemons: two changed lines": daemons, "stack deploy": commands}
 
 
-PARTS = {
-    "scale": [partial(on_one_core, partial(scale, what)) for what in SCALE_CASES],
-    "store": [partial(on_one_core, store)],
-    "main-job": [partial(in_turns, main_job)],
-    "release": [partial(in_turns, small_release)],
+PARTS: dict[str, list[Measure]] = {
+    "scale": [partial(scale, what) for what in SCALE_CASES],
+    "store": [store],
+    "main-job": [main_job],
+    "release": [small_release],
 }
 NEED_ROOT = ("main-job", "release")
 
@@ -183,7 +196,7 @@ def _lab(daemon_code: Path) -> Iterator[Cluster]:
         def start_daemon(self, deadline_s: float = 30, *, code: Path | None = None) -> None:
             super().start_daemon(deadline_s, code=daemon_code)
 
-    cluster = Cluster("bench-regression")
+    cluster = Cluster("regression-now" if daemon_code == release.PRESENT else "regression-old")
     cluster.down()
     cluster.machine_type = MachineWithCode
     try:
@@ -236,7 +249,7 @@ def main() -> None:
         title = f"seconds of CPU time, median of {args.turns}"
         print(f"{title:<44}{args.release[:10]:>10}{'now':>8}{'ratio':>8}", flush=True)
         for part in args.parts:
-            rows = (row for run in PARTS[part] for row in run(old, args.turns))
+            rows = (row for measure in PARTS[part] for row in on_one_core(measure, old, args.turns))
             for row in rows:
                 line = (
                     f"{part:<10}{row.what:<34}{row.before:>10.2f}{row.now:>8.2f}{row.ratio:>8.2f}"

@@ -1,12 +1,12 @@
 """Tests how bench.regression decides that today's code is slower."""
 
 import os
-import threading
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from bench.regression import Comparison, compare, in_turns, on_one_core
+from bench.regression import Comparison, compare, on_one_core
 from lab.release import PRESENT
 
 
@@ -23,6 +23,7 @@ def turns(*seconds):
         ([100, 100, 100], [100, 900, 100], False),  # one disturbed turn
         ([100, 900, 100], [120, 120, 120], True),
         ([100, 100, 100], [120, 90, 120], True),  # one lucky turn
+        ([100, 200, 300], [120, 200, 360], True),  # the computer gets slower
     ],
 )
 def test_the_medians_decide(before, now, is_slower):
@@ -53,26 +54,27 @@ def test_what_was_not_measured_does_not_pass(before, now):
         compare(before, now)
 
 
-def test_the_versions_take_turns_at_going_first():
-    old, order = Path("old"), []
-
-    def measure(code):
-        order.append(code)
-        return {"update": 1 if code == old else 2}
-
-    assert in_turns(measure, old, 3) == [Comparison("update", 1, 2)]
-    assert order == [old, PRESENT, PRESENT, old, old, PRESENT]
+def waits_for_the_other(directory, core, code, meet):
+    (directory / str(code == PRESENT)).touch()
+    meet()
+    assert len(list(directory.iterdir())) == 2
+    assert os.sched_getaffinity(0) == {core}
+    return {"update": 2 if code == PRESENT else 1}
 
 
-def test_versions_that_share_a_core_run_at_once_and_leave_the_caller_its_cores():
-    old, both_run, cores = Path("old"), threading.Barrier(2, timeout=60), []
+def test_versions_share_a_core_at_once_and_leave_the_caller_its_cores(tmp_path):
     own_cores = os.sched_getaffinity(0)
-
-    def measure(code):
-        both_run.wait()
-        cores.append(os.sched_getaffinity(0))
-        return {"update": 1 if code == old else 2}
-
-    assert on_one_core(measure, old, 3) == [Comparison("update", 1, 2)]
-    assert cores == [{max(own_cores)}] * 6
+    measure = partial(waits_for_the_other, tmp_path, max(own_cores))
+    assert on_one_core(measure, Path("old"), 1) == [Comparison("update", 1, 2)]
     assert os.sched_getaffinity(0) == own_cores
+
+
+def fails_with_present_code(code, meet):
+    if code == PRESENT:
+        raise OSError("no leader")
+    meet()
+
+
+def test_the_failure_of_one_version_ends_the_other_and_is_reported():
+    with pytest.raises(OSError, match="no leader"):
+        on_one_core(fails_with_present_code, Path("old"), 1)
