@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from common.asyncio_tasks import read_in_thread, run_in_own_thread, run_in_thread_shielded
+from common.asyncio_tasks import race, read_in_thread, run_in_own_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.config import SWARM_DIRECTORY
 from common.disk.disk_space import DiskSpace, read_disk_space
@@ -70,6 +70,7 @@ class _Disk:
         self.samples = {inodes: deque[Sample](maxlen=_SAMPLES) for inodes in (False, True)}
         self.was_judged = {False: False, True: False}  # whether a stop was due at the last sample
         self.scanned: set[Place] = set()  # see `disk_policy.places_to_scan`
+        self.growers: list[Growth] = []  # who took the bytes, by the last scan
         self.measuring_s = 0.0
         self.is_urgent = False
         self.is_reclaiming = False
@@ -283,6 +284,7 @@ class DiskGuard:
         if not for_all.needs_measuring or self._reclaimer.tasks is None:
             if not inodes:
                 disk.scanned.clear()
+                disk.growers = []
             return
         while samples and disk.seen_at - samples[0].at > disk_policy.RUNAWAY_S:
             samples.popleft()
@@ -294,16 +296,27 @@ class DiskGuard:
         if samples and abs(samples[-1].free - free) < level.step and not is_news:
             samples[-1] = samples[-1]._replace(at=disk.seen_at)
             return
-        writers, sample = await self._measure(disk, inodes=inodes)
+        scan = self._measure(disk, inodes=inodes)
+        async with race(scan, self._wait_for_runaways(disk)) as (scanning, watching):
+            if watching.done():
+                async with self._evicting:
+                    await self._evict(disk, *watching.result(), inodes=False)
+                return
+        writers, sample = scanning.result()
         disk.has_database = any(writer.is_stateful and writer.places for writer in writers)
         level = for_all if disk.has_database else for_root
         is_running_out = level.is_running_out(measuring_s)
         disk.was_judged[inodes] = is_running_out
         before = disk_policy.baseline(samples, sample.free, level.step)
         samples.append(sample)
-        if before is None or not await self._is_needed_by_data(disk):
+        if before is None:
+            return
+        if not await self._is_needed_by_data(disk):
+            disk.growers = []
             return
         growers = disk_policy.find_growers(writers, before, sample, inodes=inodes)
+        if not inodes:
+            disk.growers = growers
         if growers and is_running_out:
             runaways = disk_policy.find_runaways(
                 growers, writers, samples, level, inodes=inodes, measuring_s=disk.measuring_s
@@ -315,6 +328,46 @@ class DiskGuard:
             disk.scanned |= places
             _, sample = await self._measure(disk, inodes=inodes)
             samples.append(sample)  # the next one shows whether these places grow
+
+    async def _wait_for_runaways(self, disk: _Disk) -> tuple[list[Growth], Sample]:
+        """Return the growers of the last scan once their stop cannot wait for the present one.
+
+        On a busy machine, a scan can take many times as long as the one before it.
+        """
+        samples = disk.samples[False]
+        if not (disk.growers and samples):
+            await asyncio.Event().wait()
+        writers = [grower.writer for grower in disk.growers]
+        await asyncio.sleep(disk_policy.LOOK_URGENT_S)  # most scans have ended by then
+        first_room, first = await self._count_writes(disk, writers)
+        while True:
+            await asyncio.sleep(disk_policy.LOOK_URGENT_S)
+            room, now = await self._count_writes(disk, writers)
+            level, _ = disk_policy.levels(room, first_room, now.at - first.at)
+            if level.needs_ballast and self._ballast.exists and disk.directory == self._state_dir:
+                await run_in_thread_shielded(self._ballast.release)
+                first_room, first = await self._count_writes(disk, writers)
+            elif level.is_running_out(0):
+                growers = disk_policy.still_growing(disk.growers, first, now)
+                runaways = disk_policy.find_runaways(growers, writers, samples, level, inodes=False)
+                if runaways:
+                    return runaways, now._replace(sizes=samples[-1].sizes)
+            if now.at - first.at > disk_policy.STOP_S:
+                first_room, first = room, now  # or a dump that has ended would count as growing
+
+    async def _count_writes(self, disk: _Disk, writers: list[Writer]) -> tuple[DiskSpace, Sample]:
+        """Return the space that is left for the disk's data, and what `writers` have written."""
+        containers = {container.id: container for container in self._engine.list()}
+        running = [writer for writer in writers if writer.id in containers]
+
+        def count() -> tuple[_Rooms, Sample]:
+            return _read_disk(disk.directory), disk_writers.count_writes(
+                disk.directory, running, lambda id: self._engine.freezer.pids([containers[id]])
+            )
+
+        rooms, sample = await read_in_thread(count)
+        room = rooms.for_all if disk.has_database else rooms.for_root
+        return room, sample._replace(at=asyncio.get_running_loop().time())
 
     async def _measure(self, disk: _Disk, *, inodes: bool) -> tuple[list[Writer], Sample]:
         containers = {container.id: container for container in self._engine.list()}
@@ -358,6 +411,7 @@ class DiskGuard:
         self, disk: _Disk, runaways: list[Growth], now: Sample, *, inodes: bool
     ) -> None:
         """Stop the tasks of one service. Unless that frees the space, the next ones only read."""
+        disk.growers = []
         tasks = self._reclaimer.tasks
         kills = (self._kill(runaway, now, inodes=inodes) for runaway in runaways)
         stopped = list(filter(None, await asyncio.gather(*kills)))

@@ -176,6 +176,19 @@ def find_growers(
     return [growth for growth in growths if 4 * growth.amount >= most]
 
 
+def still_growing(growers: Sequence[Growth], before: Sample, now: Sample) -> list[Growth]:
+    """Return those of `growers` that go on writing, if that explains most of the lost bytes.
+
+    This needs no sizes in the samples, so it does not have to wait for a scan.
+    """
+    lost = before.free - now.free
+    written = {grower: _written(grower.writer, before, now) for grower in growers}
+    if not 0 < lost < 2 * sum(written.values()):
+        return []
+    most = max(written.values())
+    return [grower for grower in growers if 4 * written[grower] >= most]
+
+
 def find_runaways(
     growers: Sequence[Growth],
     writers: Sequence[Writer],

@@ -82,6 +82,15 @@ def take_sample(
     return Sample(free, sizes, written)
 
 
+def count_writes(
+    directory: Path, writers: Sequence[Writer], pids: Callable[[str], Iterable[int]]
+) -> Sample:
+    """Return a sample of bytes without sizes, which is quick with any number of files."""
+    free = free_for_root(directory, inodes=False)
+    written = {writer.id: sum(map(_written_bytes, pids(writer.id))) for writer in writers}
+    return Sample(free, {}, written)
+
+
 def _count(place: Place, mounts: Collection[str]) -> int:
     return sum(1 for _ in _entries(place.path, mounts))
 

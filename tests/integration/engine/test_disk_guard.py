@@ -1,9 +1,11 @@
 """Checks what the guard of the disk deletes and what it keeps, with real containers on a tmpfs."""
 
+import asyncio
 import datetime as dt
 import os
 import random
 import subprocess
+import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
@@ -24,6 +26,7 @@ from common.protocol.backups import CREATE, SAVE, BackupVolume
 from tests.support import build
 from tests.support.backups.backup_node import BackupNode, backup_node
 from worker.engine.model.container import Container
+from worker.pressure import disk_writers
 from worker.pressure.disk_guard import DiskGuard
 from worker.pressure.disk_reclaim import DiskReclaimer
 from worker.pressure.disk_tasks import AgentTasks, TaskFiles
@@ -265,6 +268,47 @@ async def test_nobody_is_stopped_where_no_data_needs_the_disk(disk: SmallDisk) -
         append(f"/proc/{app.pid}/root/export", bytes(MIB // 4))
         await disk.look()
     assert app.has_process
+
+
+@pytest.mark.parametrize("goes_on", [True, False], ids=["runaway", "dump, and then the host"])
+async def test_a_stop_does_not_wait_for_a_scan_that_stalls(
+    disk: SmallDisk, monkeypatch: pytest.MonkeyPatch, goes_on: bool
+) -> None:
+    await disk.start("db", "exec sleep 999", stateful="on")
+    app = await disk.start("app", "exec sleep 999")
+    export = f"/proc/{app.pid}/root/export"
+    await disk.look()
+    disk.fill(leaving=2 * RESERVE - MIB // 4)
+    for _ in range(26):
+        append(export, bytes(MIB // 4))
+        await asyncio.sleep(0.1)  # at a higher rate, the stop would be due already
+        await disk.look()
+    assert app.has_process
+
+    scan_may_end = threading.Event()
+    take_sample, count_writes = disk_writers.take_sample, disk_writers.count_writes
+
+    def stalled_scan(*args, **named):
+        scan_may_end.wait(30)
+        return take_sample(*args, **named)
+
+    def write_and_count(*args):
+        if read_disk_space(disk.directory).free > MIB // 4:
+            append(export if goes_on else f"{disk.directory}/filler", bytes(MIB // 8))
+        else:
+            scan_may_end.set()
+        return count_writes(*args)
+
+    monkeypatch.setattr(disk_writers, "take_sample", stalled_scan)
+    monkeypatch.setattr(disk_writers, "count_writes", write_and_count)
+    # The kernel does not count writes to a tmpfs.
+    monkeypatch.setattr(disk_writers, "_written_bytes", lambda _: os.stat(export).st_size)
+    append(f"{disk.directory}/filler", bytes(MIB // 2))
+    await disk.look()
+    assert scan_may_end.is_set() != goes_on
+    scan_may_end.set()
+    assert app.has_process != goes_on
+    assert not (disk.directory / "ballast").exists()
 
 
 async def test_a_preview_is_stopped_although_it_is_stateful(disk: SmallDisk) -> None:
