@@ -1,5 +1,6 @@
 """What an image's own configuration says about its data. That beats the table of databases."""
 
+import functools
 import posixpath
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
@@ -40,10 +41,15 @@ def telling_variables(
     """Return the few entries of `env` that describe a database, and PROGRAM. None is a secret."""
     by_name = {entry.partition("=")[0]: entry for entry in env if len(entry) <= _LENGTH_MAX}
     found = tuple(by_name[name] for name in _VARIABLES if name in by_name)
-    server = server_commands.find_server(entrypoint or (), cmd or ())
+    return found + _program_variable(tuple(entrypoint or ()), tuple(cmd or ()))
+
+
+@functools.lru_cache(maxsize=64)  # an agent asks at each look at a container
+def _program_variable(entrypoint: tuple[str, ...], cmd: tuple[str, ...]) -> tuple[str, ...]:
+    server = server_commands.find_server(entrypoint, cmd)
     if server is None or not server.is_main:
-        return found
-    return (*found, f"{PROGRAM}={posixpath.basename(server.words[0])}")
+        return ()
+    return (f"{PROGRAM}={posixpath.basename(server.words[0])}",)
 
 
 def reported_settings(task: Task) -> ImageSettings:

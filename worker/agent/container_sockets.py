@@ -39,9 +39,9 @@ def read_sockets(pid: int, tcp: Set[int], udp: Set[int]) -> Sockets:
     )
 
 
-def read_listeners(pid: int, exposed: Collection[int]) -> Listeners:
-    """Call this in a thread of its own. Raises OSError if the process has ended."""
-    sockets = socket_diag.listening_sockets(pid)
+async def read_listeners(pid: int, exposed: Collection[int]) -> Listeners:
+    """Raises OSError if the process has ended."""
+    sockets = await socket_diag.listening_sockets(pid)
     return Listeners(
         reachable=lasting((one.port for one in sockets if not one.address.is_loopback), exposed),
         on_loopback=lasting((one.port for one in sockets if one.address.is_loopback), exposed),

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
-from common.asyncio_tasks import run_in_own_thread
 from common.config import GenericResourceConfig
 from common.cpu_offload import run_cpu_bound
 from common.errors import Conflict, NotFound, ShoalError
@@ -416,9 +415,8 @@ class EngineExecutor:
         names = (text.partition("/")[0] for text in container.record.config.exposed_ports or ())
         exposed = {int(name) for name in names if name.isdecimal()}
         seen = _seen(container)
-        read = functools.partial(read_listeners, container.pid, exposed)
         try:
-            return await run_in_own_thread(read)
+            return await read_listeners(container.pid, exposed)
         except OSError:
             # The process has ended, and the engine learns that a moment later. Until then, the
             # task would pass for one that runs, with ports that cannot be seen.

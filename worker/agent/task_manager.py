@@ -459,11 +459,19 @@ class TaskManager:
             return None
         return due_s if self._boot is None or due_s <= self._boot.due_s else None
 
+    async def _has_news_before(self, due_s: float, seen: ObservedContainer) -> bool:
+        """Wait until `due_s`, but return True as soon as the task or its container changes."""
+        wait_s = due_s - asyncio.get_running_loop().time()
+        if wait_s > 0:
+            async with at_most(wait_s):
+                await self._unless(self._news, self._executor.wait_changed(self.task.id, seen))
+                return True
+        return self._news.is_set()
+
     async def _watch_ports(self, due_s: float, seen: ObservedContainer) -> None:
         """Look at the task's ports at `due_s`, and report if they have changed."""
         now = asyncio.get_running_loop().time
-        async with at_most(due_s - now()):
-            await self._unless(self._news, self._executor.wait_changed(self.task.id, seen))
+        if await self._has_news_before(due_s, seen):
             return
         listeners = await self._executor.listeners(self.task.id)
         if self._executor.container_state(self.task.id) != seen:
@@ -481,8 +489,7 @@ class TaskManager:
         if seen.health == "healthy":
             boot.record(None, now())
         else:
-            async with at_most(boot.due_s - now()):
-                await self._unless(self._news, self._executor.wait_changed(self.task.id, seen))
+            if await self._has_news_before(boot.due_s, seen):
                 return
             sample = await self._executor.cpu_sample(self.task)
             if self._executor.container_state(self.task.id) != seen:

@@ -122,7 +122,7 @@ def top(hierarchy: Hierarchy, cgroup: str, now: dt.datetime) -> dict[str, Any]:
 
 def cpu_sample(hierarchy: Hierarchy, cgroup: str) -> CpuSample:
     """Return what a container has used of the CPU, and whether it wants more. Raises OSError."""
-    used_s = hierarchy.usage(cgroup).cpu_ns / 1e9
+    used_s = hierarchy.cpu_ns(cgroup) / 1e9
     return CpuSample(used_s, any(map(_has_runnable_thread, hierarchy.pids(cgroup))))
 
 
@@ -187,7 +187,8 @@ def parse_ps_output(text: str, own: set[str]) -> dict[str, Any]:
 
 def _text(path: str) -> str:
     """Return the text of a file in /proc. Containers can put any bytes there, as names."""
-    return Path(path).read_text(errors="replace")
+    with open(path, "rb", buffering=0) as file:
+        return file.read().decode(errors="replace")
 
 
 def _process(pid: int, now: dt.datetime) -> list[str] | None:

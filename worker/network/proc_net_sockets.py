@@ -3,6 +3,7 @@
 The functions that take a directory block, and raise OSError if the process has ended.
 """
 
+import functools
 import re
 import sys
 from collections.abc import Iterable, Iterator
@@ -113,6 +114,7 @@ def _read_lines(file: RawIOBase) -> Iterator[str]:
             return
 
 
+@functools.lru_cache(maxsize=64)  # replicas have the same listeners
 def _address(end: str) -> IPv4Address | IPv6Address:
     """Return the address in `end`. An IPv4 address of an IPv6 socket is returned as IPv4."""
     words = (int(end[at : at + 8], 16) for at in range(0, end.index(":"), 8))

@@ -4,8 +4,10 @@ Each read of /proc/PID/net/tcp searches the machine's whole table of connections
 with its memory: 6 ms with 24 GB. This request searches only the listeners.
 """
 
+import asyncio
 import socket
 import struct
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
@@ -21,24 +23,38 @@ _ONLY_LISTENING = 1 << int(LISTEN, 16)
 _REQUEST = struct.Struct("=BB2xI48x")  # inet_diag_req_v2: family, protocol, states
 _PORT_AT, _ADDRESS_AT = 4, 8  # in inet_diag_msg
 _ADDRESS_WORDS = {socket.AF_INET: 1, socket.AF_INET6: 4}
+# It enters the namespaces of tasks, so it does no other work. A new thread for each request would
+# cost more than the request.
+_THREAD = ThreadPoolExecutor(1, thread_name_prefix="sock-diag")
 
 
-def listening_sockets(pid: int) -> list[SocketEntry]:
-    """Return the listening TCP sockets. Raises OSError if the process has ended.
+async def listening_sockets(pid: int) -> list[SocketEntry]:
+    """Return the listening TCP sockets. Raises OSError if the process has ended."""
+    return await asyncio.get_running_loop().run_in_executor(_THREAD, _read, pid)
 
-    Call this in a thread of its own, because that stays in the namespace of the process.
-    """
+
+def _read(pid: int) -> list[SocketEntry]:
     try:
         return _ask_kernel(pid)
     except OSError:  # the module tcp_diag may be missing
         return proc_net_sockets.listening_sockets(Path(f"/proc/{pid}/net"))
 
 
-def _ask_kernel(pid: int) -> list[SocketEntry]:
-    with open(f"/proc/{pid}/ns/net", "rb", buffering=0) as namespace:
+def _open_channel(pid: int) -> NetlinkSocket:
+    with (
+        open("/proc/self/ns/net", "rb", buffering=0) as home,
+        open(f"/proc/{pid}/ns/net", "rb", buffering=0) as namespace,
+    ):
         setns_net(namespace.fileno())
+        try:
+            return NetlinkSocket.open(_NETLINK_SOCK_DIAG)
+        finally:
+            setns_net(home.fileno())  # or the namespace would outlive its task
+
+
+def _ask_kernel(pid: int) -> list[SocketEntry]:
     entries = []
-    with closing(NetlinkSocket.open(_NETLINK_SOCK_DIAG)) as channel:
+    with closing(_open_channel(pid)) as channel:
         for family, words in _ADDRESS_WORDS.items():
             request = _REQUEST.pack(family, socket.IPPROTO_TCP, _ONLY_LISTENING)
             answers = channel.dump(Message(_SOCK_DIAG_BY_FAMILY, 0, request))

@@ -1,8 +1,9 @@
 """Compares the listeners that sock_diag reports with those in /proc."""
 
+import asyncio
+import os
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -25,8 +26,7 @@ LISTENERS = ["0.0.0.0:80", "127.0.0.11:53", "[::1]:9000", "[::]:8080"]
 
 
 def listeners(pid):
-    with ThreadPoolExecutor(1) as thread:
-        return sorted(map(str, thread.submit(socket_diag.listening_sockets, pid).result()))
+    return sorted(map(str, asyncio.run(socket_diag.listening_sockets(pid))))
 
 
 @pytest.mark.parametrize("has_module", [True, False])
@@ -41,5 +41,7 @@ def test_only_the_listeners_of_the_namespace_are_listed(monkeypatch, has_module)
             monkeypatch.setattr(socket_diag, "_NETLINK_SOCK_DIAG", 31)
         assert listeners(server.pid) == sorted(map(str, in_proc)) == LISTENERS
         monkeypatch.undo()
+        own = {os.path.realpath(path) for path in Path("/proc/self/task").glob("*/ns/net")}
+        assert Path(f"/proc/{server.pid}/ns/net").readlink().name not in map(os.path.basename, own)
     with pytest.raises(OSError, match="No such"):
         listeners(server.pid)

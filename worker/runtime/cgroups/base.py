@@ -168,6 +168,9 @@ class Hierarchy(Protocol):
     def kill(self, path: str) -> None:
         """Kill every process in the cgroup, including those that are started meanwhile."""
 
+    def cpu_ns(self, path: str) -> int:
+        """Return only the CPU time of `usage`, which takes one file instead of ten."""
+
     def usage(self, path: str) -> CgroupUsage:
         """Return the resources that the cgroup has used.
 

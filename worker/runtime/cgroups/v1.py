@@ -355,13 +355,16 @@ class CgroupV1:
     def kill(self, path: str) -> None:
         kill_each(lambda: self.pids(path))
 
+    def cpu_ns(self, path: str) -> int:
+        return int(read(f"{self._dir('cpuacct', path)}/cpuacct.usage"))
+
     def usage(self, path: str) -> CgroupUsage:
         cpu = parse_key_values(read(f"{self._dir('cpuacct', path)}/cpuacct.stat"))
         throttle = parse_key_values(read(f"{self._dir('cpu', path)}/cpu.stat"))
         memory, tick = self._dir("memory", path), 1_000_000_000 // os.sysconf("SC_CLK_TCK")
         limit = int(read_or_default(f"{memory}/memory.limit_in_bytes", str(_UNLIMITED)))
         return CgroupUsage(
-            cpu_ns=int(read(f"{self._dir('cpuacct', path)}/cpuacct.usage")),
+            cpu_ns=self.cpu_ns(path),
             cpu_user_ns=cpu.get("user", 0) * tick,
             cpu_system_ns=cpu.get("system", 0) * tick,
             throttled_periods=throttle.get("nr_throttled", 0),

@@ -353,6 +353,10 @@ class CgroupV2:
         except UnsupportedLimit:  # kernels before 5.14 do not have this file
             kill_each(lambda: self.pids(path))
 
+    def cpu_ns(self, path: str) -> int:
+        cpu = parse_key_values(read(f"{self._root}/{path}/cpu.stat"))
+        return cpu.get("usage_usec", 0) * 1000
+
     def usage(self, path: str) -> CgroupUsage:
         directory = f"{self._root}/{path}"
         cpu = parse_key_values(read(f"{directory}/cpu.stat"))

@@ -26,6 +26,6 @@ async def test_an_ended_task_does_not_pass_for_one_with_hidden_ports(
     monkeypatch.setattr(executor, "_find", lambda _: container)
     monkeypatch.setattr(executor, "_has_kernel_sockets", lambda _: True)
     monkeypatch.setattr(module, "_seen", lambda found: found.state)
-    monkeypatch.setattr(module, "run_in_own_thread", AsyncMock(side_effect=FileNotFoundError))
+    monkeypatch.setattr(module, "read_listeners", AsyncMock(side_effect=FileNotFoundError))
     assert await executor.listeners("t1") is None
     assert executor.container_state("t1") == state

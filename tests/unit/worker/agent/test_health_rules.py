@@ -284,6 +284,15 @@ async def test_a_task_waits_for_the_ports_of_its_predecessor(node, listeners, ex
     assert node.status.listening_ports == (listeners and listeners.reachable)
 
 
+async def test_a_further_port_of_a_successor_is_reported_before_its_update_ends(node):
+    await start_successor(node, 8080)
+    node.engine.listening = Listeners((8080,))
+    assert await node.after("", 1) == RUNNING
+    node.engine.listening = Listeners((8080, 9100))
+    await node.after("", 3)
+    assert node.status.listening_ports == (8080, 9100)
+
+
 async def test_the_wait_for_a_port_outlasts_the_daemon_but_not_a_passed_check(node):
     await start_successor(node, 8080, health="starting", rule=WORKER)
     await node.restart_daemon()

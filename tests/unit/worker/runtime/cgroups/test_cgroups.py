@@ -134,6 +134,7 @@ def test_cgroup_v2_usage_and_oom_kills_are_read(tmp_path: Path) -> None:
     assert hierarchy.oom_kills("shoal/c1") == 2
     usage = hierarchy.usage("shoal/c1")
     assert (usage.cpu_ns, usage.memory, usage.memory_limit, usage.pids_limit) == (5000, 77, 0, 9)
+    assert hierarchy.cpu_ns("shoal/c1") == 5000
 
 
 def test_processes_in_child_cgroups_belong_to_the_container(tmp_path: Path) -> None:
