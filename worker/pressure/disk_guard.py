@@ -332,7 +332,8 @@ class DiskGuard:
     async def _wait_for_runaways(self, disk: _Disk) -> tuple[list[Growth], Sample]:
         """Return the growers of the last scan once their stop cannot wait for the present one.
 
-        On a busy machine, a scan can take many times as long as the one before it.
+        On a busy machine, a scan can take many times as long as the one before it. Written
+        bytes are weaker evidence than sizes, so they decide only at the last moment.
         """
         samples = disk.samples[False]
         if not (disk.growers and samples):
@@ -347,7 +348,7 @@ class DiskGuard:
             if level.needs_ballast and self._ballast.exists and disk.directory == self._state_dir:
                 await run_in_thread_shielded(self._ballast.release)
                 first_room, first = await self._count_writes(disk, writers)
-            elif level.is_running_out(0):
+            elif level.after(level.stop_s) < 0:
                 growers = disk_policy.still_growing(disk.growers, first, now)
                 runaways = disk_policy.find_runaways(growers, writers, samples, level, inodes=False)
                 if runaways:

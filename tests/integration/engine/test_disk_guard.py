@@ -26,7 +26,7 @@ from common.protocol.backups import CREATE, SAVE, BackupVolume
 from tests.support import build
 from tests.support.backups.backup_node import BackupNode, backup_node
 from worker.engine.model.container import Container
-from worker.pressure import disk_writers
+from worker.pressure import disk_policy, disk_writers
 from worker.pressure.disk_guard import DiskGuard
 from worker.pressure.disk_reclaim import DiskReclaimer
 from worker.pressure.disk_tasks import AgentTasks, TaskFiles
@@ -270,9 +270,13 @@ async def test_nobody_is_stopped_where_no_data_needs_the_disk(disk: SmallDisk) -
     assert app.has_process
 
 
-@pytest.mark.parametrize("goes_on", [True, False], ids=["runaway", "dump, and then the host"])
+@pytest.mark.parametrize(
+    ("goes_on", "is_late"),
+    [(True, True), (False, True), (False, False)],
+    ids=["runaway", "the host writes after a dump", "the app overwrites, and there is time"],
+)
 async def test_a_stop_does_not_wait_for_a_scan_that_stalls(
-    disk: SmallDisk, monkeypatch: pytest.MonkeyPatch, goes_on: bool
+    disk: SmallDisk, monkeypatch: pytest.MonkeyPatch, goes_on: bool, is_late: bool
 ) -> None:
     await disk.start("db", "exec sleep 999", stateful="on")
     app = await disk.start("app", "exec sleep 999")
@@ -293,6 +297,7 @@ async def test_a_stop_does_not_wait_for_a_scan_that_stalls(
         return take_sample(*args, **named)
 
     def write_and_count(*args):
+        monkeypatch.setattr(disk_policy, "STOP_S", 60 if is_late else 0)
         if read_disk_space(disk.directory).free > MIB // 4:
             append(export if goes_on else f"{disk.directory}/filler", bytes(MIB // 8))
         else:
@@ -302,7 +307,8 @@ async def test_a_stop_does_not_wait_for_a_scan_that_stalls(
     monkeypatch.setattr(disk_writers, "take_sample", stalled_scan)
     monkeypatch.setattr(disk_writers, "count_writes", write_and_count)
     # The kernel does not count writes to a tmpfs.
-    monkeypatch.setattr(disk_writers, "_written_bytes", lambda _: os.stat(export).st_size)
+    counted = export if is_late else f"{disk.directory}/filler"
+    monkeypatch.setattr(disk_writers, "_written_bytes", lambda _: os.stat(counted).st_size)
     append(f"{disk.directory}/filler", bytes(MIB // 2))
     await disk.look()
     assert scan_may_end.is_set() != goes_on
