@@ -40,7 +40,8 @@ class TlsStream:
             self.ready = True
         pieces = []
         with contextlib.suppress(ssl.SSLWantReadError):
-            while not self.ended:
+            # A read of nothing raises an error, which costs as much as a small record.
+            while not self.ended and (self._incoming.pending or self._object.pending()):
                 pieces.append(self._read())
         return b"".join(pieces)
 

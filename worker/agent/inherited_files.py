@@ -130,6 +130,8 @@ def _earlier_containers(engine: "Engine", task: Task) -> list[Container]:
 
 def _anonymous_points(container: Container) -> list[MountPoint]:
     """Return the local volumes of `container` for which its user has written no source."""
+    if not container.record.mounts:
+        return []
     mounts = container.host_config.mounts or ()
     written = {mount.source for mount in mounts if not anonymous_volumes.is_kept(mount)}
     renewed = {mount.target for mount in mounts if anonymous_volumes.is_renewed(mount)}

@@ -462,11 +462,13 @@ class TaskManager:
     async def _has_news_before(self, due_s: float, seen: ObservedContainer) -> bool:
         """Wait until `due_s`, but return True as soon as the task or its container changes."""
         wait_s = due_s - asyncio.get_running_loop().time()
-        if wait_s > 0:
-            async with at_most(wait_s):
-                await self._unless(self._news, self._executor.wait_changed(self.task.id, seen))
-                return True
-        return self._news.is_set()
+        if wait_s <= 0 or self._news.is_set():
+            return self._news.is_set()
+        change = self._executor.wait_changed(self.task.id, seen)
+        async with race(change, self._news.wait(), timeout_s=wait_s) as (changed, news):
+            if changed.done():
+                changed.result()
+            return changed.done() or news.done()
 
     async def _watch_ports(self, due_s: float, seen: ObservedContainer) -> None:
         """Look at the task's ports at `due_s`, and report if they have changed."""
