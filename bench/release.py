@@ -15,7 +15,6 @@ start of the command. A client sends 50 requests a second, each on a new connect
 import argparse
 import contextlib
 import datetime as dt
-import hashlib
 import itertools
 import json
 import operator
@@ -36,6 +35,7 @@ from typing import Any, NamedTuple
 
 from bench.delay_relay import DelayRelay
 from bench.docker_swarm import DockerCluster
+from cli.commands.images.digest_cache import SETTLED_S
 from lab import images
 from lab.api import wait_until
 from lab.cluster import Cluster
@@ -118,14 +118,12 @@ class Site:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(rng.randbytes(rng.randrange(2500)).hex("\n", 30))
 
-    def reading_s(self) -> float:
-        """Return the CPU time of the plainest loop that reads and hashes each source once."""
+    def listing_s(self) -> float:
+        """Return the CPU time of the plainest loop that asks for the times of each source."""
         began = time.thread_time()
         for _, _, names, directory in os.fwalk(self._directory / "src"):
             for name in names:
-                file = os.open(name, os.O_RDONLY, dir_fd=directory)
-                hashlib.sha256(os.read(file, os.fstat(file).st_size)).digest()
-                os.close(file)
+                os.lstat(name, dir_fd=directory)
         return time.thread_time() - began
 
     def deploy(self, code: str) -> Round:
@@ -338,26 +336,27 @@ def report(shoal: list[Round], compose: list[Round]) -> None:
 def measure_growth(times: int) -> bool:
     """Print how much longer a release takes among many files. Return whether a request failed."""
     check_programs()
-    seconds, reading_s, has_failed = {}, {}, False
+    seconds, listing_s, has_failed = {}, {}, False
     cluster = Cluster("bench-release")
     cluster.down()
     try:
         site = shoal_site(cluster, large=False)
         for count in (FEW, MANY):
             site.write_sources(count)
+            time.sleep(SETTLED_S)  # as in a real project, most files are not brand new
             site.deploy(f"first of {count}")
             rounds = [site.deploy(f"change {count} {number}") for number in range(times)]
             seconds[count] = statistics.median(one.moments[FIRST] for one in rounds)
-            reading_s[count] = min(site.reading_s() for _ in range(3))
+            listing_s[count] = min(site.listing_s() for _ in range(3))
             has_failed |= any(one.failed for one in rounds)
     finally:
         cluster.down()
     print(f"median of {times}, seconds until {FIRST}")
     for count, taken in seconds.items():
-        print(f"{count:>7,} files {taken:6.2f}   only to read them once: {reading_s[count]:.2f}")
-    floor = seconds[FEW] + reading_s[MANY] - reading_s[FEW]
+        print(f"{count:>7,} files {taken:6.2f}   only to list them: {listing_s[count]:.2f}")
+    floor = seconds[FEW] + listing_s[MANY] - listing_s[FEW]
     print(f"ratio {seconds[MANY] / seconds[FEW]:.2f}")
-    print(f"floor {floor / seconds[FEW]:.2f}, if the command only read and hashed all files")
+    print(f"floor {floor / seconds[FEW]:.2f}, if more files cost only one lstat each")
     print(f"load average {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
     return has_failed
 

@@ -3,6 +3,7 @@
 The archive is created while it is sent, so it needs no space on the disk.
 """
 
+import contextlib
 import hashlib
 import os
 import stat
@@ -35,6 +36,7 @@ class Header(NamedTuple):
 
 
 Piece = Header | bytes  # the header of a file, or some of its data
+Linked = dict[tuple[int, int], str]  # the first name of each file with hard links, by its inode
 
 
 class ContextArchive(NamedTuple):
@@ -55,6 +57,7 @@ class ContextFiles:
         self, directory: Path, ignored: DockerIgnore, dockerfile: str, more: dict[str, bytes]
     ) -> None:
         self._directory, self._ignored = directory, ignored
+        self.prefix = os.path.join(directory, "").removeprefix("./")
         self.dockerfile, self.more = dockerfile, more
         # The daemon needs these files, and removes them itself if they are ignored.
         self.always = {dockerfile, FILE, *dockerignore_names(dockerfile)}
@@ -62,15 +65,26 @@ class ContextFiles:
 
     def tar_members(self, paths: Iterable[str] = ()) -> Iterator[Piece]:
         """Yield the files at `paths`, or all. In a tar, `ending` follows. Raises CliError."""
-        linked: dict[tuple[int, int], str] = {}
-        prefix = os.path.join(self._directory, "").removeprefix("./")
+        linked: Linked = {}
+        with self.explaining_errors():
+            named = [(path, stat.S_ISREG(os.lstat(self.prefix + path).st_mode)) for path in paths]
+            for path, is_regular in named or self.walk():
+                yield from self.member(path, is_regular, linked)
+
+    def walk(self) -> Iterator[tuple[str, bool]]:
+        """Yield each path, and whether it is a regular file. Raises OSError."""
+        return _walk(self._directory, "", self._ignored, self.always)
+
+    def member(self, path: str, is_regular: bool, linked: Linked) -> Iterator[Piece]:
+        """Yield the header and data of one file. Raises CliError and OSError."""
+        if is_regular:
+            return _file(self.prefix + path, path, linked)
+        return _other(self.prefix + path, path)
+
+    @contextlib.contextmanager
+    def explaining_errors(self) -> Iterator[None]:
         try:
-            named = [(path, stat.S_ISREG(os.lstat(prefix + path).st_mode)) for path in paths]
-            for path, is_regular in named or _walk(self._directory, "", self._ignored, self.always):
-                if is_regular:
-                    yield from _file(prefix + path, path, linked)
-                else:
-                    yield from _other(prefix + path, path)
+            yield
         except OSError as error:
             name = error.filename or self._directory
             raise CliError(f"cannot read {name}: {error.strerror}; ignore it in {FILE}?") from error
@@ -242,8 +256,7 @@ def _other(path: str, name: str) -> Iterator[Piece]:
         yield from _file(path, name, {})
 
 
-def _file(path: str, name: str, linked: dict[tuple[int, int], str]) -> Iterator[Piece]:
-    """`linked` collects the first name of each file with hard links, by its device and inode."""
+def _file(path: str, name: str, linked: Linked) -> Iterator[Piece]:
     source = os.open(path, _READ)  # `open` takes longer than reading a small file
     try:
         info = os.fstat(source)

@@ -1,7 +1,10 @@
 """Sends only the files of a build context that the node lacks; see the node's `context_cache`."""
 
+import functools
 import hashlib
 import json
+import os
+import stat
 import tarfile
 import zlib
 from collections.abc import Collection, Iterator
@@ -9,7 +12,8 @@ from itertools import chain
 from typing import IO
 
 from cli.commands.images import build_context
-from cli.commands.images.build_context import ContextFiles, Header, Piece
+from cli.commands.images.build_context import ContextFiles, Header, Linked, Piece
+from cli.commands.images.digest_cache import DigestCache
 
 # A smaller context is not worth a round trip, and a larger one not the room on the node's disk.
 _FEW, _SMALL = 100, 1 << 20
@@ -17,46 +21,96 @@ _MANY, _LARGE = 100_000, 1 << 30
 
 
 class ContextFingerprints:
-    """Reads all `files`, for their digest and the fingerprint of each. Raises CliError."""
+    """The digest and fingerprint of each of `files`. Reads those that `cache` lacks.
 
-    def __init__(self, files: ContextFiles) -> None:
+    `list_digest` is a digest of all their digests. Raises CliError.
+    """
+
+    def __init__(self, files: ContextFiles, cache: DigestCache | None = None) -> None:
         self.files = files
+        self._digests: dict[str, bytes] = {}  # by path
         self._fingerprints: dict[str, str] = {}  # by path
         self._links: dict[str, Header] = {}  # the hard links, by path
-        total, size = hashlib.sha256(), 0
-        for piece in self._fingerprint(files.tar_members()):
-            if isinstance(piece, bytes):
-                total.update(piece)
-                size += len(piece)
-            else:
-                total.update(build_context.encode_for_digest(piece))
-        total.update(files.ending)
-        self.digest, count = total.hexdigest(), len(self._fingerprints)
+        with files.explaining_errors():
+            size = self._scan(cache)
+        count = len(self._fingerprints)
+        is_small = count < _FEW and size < _SMALL
+        if cache and not is_small:
+            cache.save()
         names = "".join(self._fingerprints)
         self.is_worth_keeping = (
-            (count >= _FEW or size >= _SMALL)
+            not is_small
             and (count <= _MANY and size <= _LARGE)
             and names.isprintable()  # JSON cannot hold names that are not UTF-8
             and len(names.encode()) <= 100 * _MANY
         )
+        listed = b"".join(self._digests.values())
+        self.list_digest = hashlib.sha256(listed + files.ending).hexdigest()
 
-    def _fingerprint(self, pieces: Iterator[Piece]) -> Iterator[Piece]:
-        """Yield `pieces`, and note the fingerprint of each member."""
-        name, own = "", hashlib.sha256()
-        for piece in pieces:
-            if isinstance(piece, bytes):
-                own.update(piece)
+    @functools.cached_property
+    def tar_digest(self) -> str:
+        """The digest that a `ContextArchive` would have. Reads all files. Raises CliError."""
+        total = hashlib.sha256()
+        for piece in self.files.tar_members():
+            total.update(build_context.encode_for_digest(piece))
+        total.update(self.files.ending)
+        return total.hexdigest()
+
+    def _scan(self, cache: DigestCache | None) -> int:
+        """Note all members, and return the size of their data."""
+        linked: Linked = {}
+        size = 0
+        for name, is_regular in self.files.walk():
+            if cache and is_regular:
+                size += self._recall_or_read(name, cache, linked)
             else:
-                if name:
-                    self._fingerprints[name] = own.hexdigest()[:16]
-                name, link = piece.name, piece.linkname
-                if piece.type == tarfile.LNKTYPE:  # it has to follow each change of its target
-                    self._links[name], link = piece, self._fingerprints[link]
-                fields = name, piece.type, piece.mode, piece.size, link, name in self.files.always
-                own = hashlib.sha256(b"(%a, %a, %d, %d, %a, %a)" % fields)
+                size += self._read(name, is_regular, linked)
+        return size
+
+    def _recall_or_read(self, name: str, cache: DigestCache, linked: Linked) -> int:
+        path = self.files.prefix + name
+        info = os.lstat(path)
+        if info.st_nlink > 1:  # its member depends on which other names the context has
+            return self._read(name, True, linked)
+        if digest := cache.find(name, info):
+            self._note(name, digest, info.st_mode)
+            return info.st_size
+        size = self._read(name, True, linked)
+        if digest := self._digests.get(name):
+            cache.add(name, info, path, digest)
+        return size
+
+    def _read(self, name: str, is_regular: bool, linked: Linked) -> int:
+        size = 0
+        for piece in self._fingerprint(self.files.member(name, is_regular, linked)):
+            if isinstance(piece, Header):
+                size = piece.size
+        return size
+
+    def _fingerprint(self, member: Iterator[Piece]) -> Iterator[Piece]:
+        """Yield the pieces of one member, and note its digest and fingerprint."""
+        header = next(member, None)
+        if not isinstance(header, Header):  # a special file
+            return
+        yield header
+        own = hashlib.sha256(build_context.encode_for_digest(header))
+        for piece in member:
+            own.update(build_context.encode_for_digest(piece))
             yield piece
-        if name:
-            self._fingerprints[name] = own.hexdigest()[:16]
+        self._note(header.name, own.digest(), header.mode)
+        if header.type == tarfile.LNKTYPE:  # it has to follow each change of its target
+            self._links[header.name] = header
+            self._fingerprints[header.name] += self._fingerprints[header.linkname]
+
+    def _note(self, name: str, digest: bytes, mode: int) -> None:
+        self._digests[name] = digest
+        # These two marks are no reason to build, but they matter for the node's copy.
+        fingerprint = digest[:8].hex()
+        if mode & stat.S_IWGRP:
+            fingerprint += "w"
+        if name in self.files.always:
+            fingerprint += "a"
+        self._fingerprints[name] = fingerprint
 
     def encode_changes(self, there: Collection[str], spool: IO[bytes]) -> Iterator[bytes]:
         """Return the body of a build for a node that has the fingerprints `there`.
@@ -69,18 +123,15 @@ class ContextFingerprints:
         again = {name for name, one in self._links.items() if one.linkname in files.always}
         again |= files.always
         paths = [path for path, one in before.items() if one not in known or path in again]
-        pieces = (
-            piece
-            for path in paths
-            for piece in ([self._links[path]] if path in self._links else files.tar_members([path]))
-        )
         packer = zlib.compressobj(1, wbits=zlib.MAX_WBITS | 16)
-        for piece in self._fingerprint(pieces):
-            spool.write(packer.compress(build_context.encode_for_tar(piece)))
+        for path in paths:
+            member = iter([self._links[path]]) if path in self._links else files.tar_members([path])
+            for piece in self._fingerprint(member):
+                spool.write(packer.compress(build_context.encode_for_tar(piece)))
         spool.write(packer.compress(files.ending) + packer.flush())
         spool.seek(0)
         if self._fingerprints != before:  # a file has changed since the scan
-            self.digest = hashlib.sha256(ascii(self._fingerprints).encode()).hexdigest()
+            self.list_digest = hashlib.sha256(ascii(self._fingerprints).encode()).hexdigest()
         added = {self._fingerprints[path]: path for path in paths}
         added |= {name: name for name in files.more}
         removed = sorted(known.difference(self._fingerprints.values()))

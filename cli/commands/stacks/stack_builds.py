@@ -12,7 +12,7 @@ import json
 import re
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import click
@@ -21,7 +21,7 @@ from cli.client.client import Client
 from cli.client.errors import ApiError, CliError, MalformedResponse, ignore_not_found
 from cli.client.parallel_requests import fetch_in_parallel
 from cli.client.registry_auth import registry_config_header
-from cli.commands.images import build_context
+from cli.commands.images import build_context, digest_cache
 from cli.commands.images.incremental_context import ContextFingerprints
 from cli.flags.resolve_image import Spec, push_to_managers, reuse_deployed_image, set_shared_image
 from cli.waiting.build_log import BuildLog
@@ -30,6 +30,19 @@ from common.docker.image_reference import is_shared_image
 from common.model.extension_labels import SOURCES
 
 _BUILT = re.compile(r"Successfully built ([0-9a-f]{12})\n")
+# Begins a label that was made from the files' `list_digest`. Others have the digest of a whole tar.
+_LISTED = "list-"
+
+
+class _Sources(NamedTuple):
+    """The digest of a build's inputs. `prefix` says how its files were hashed."""
+
+    prefix: str
+    digest: str
+
+    def label(self, image: str) -> str:
+        # With the image, which `service update --image` may change
+        return self.prefix + _digest(self.digest, image)
 
 
 class _Group(NamedTuple):
@@ -45,10 +58,16 @@ class _Group(NamedTuple):
     scan: ContextFingerprints
     kept_as: str
 
-    @property
-    def sources(self) -> str:
-        """The digest of the build's inputs."""
-        return _sources(self.build, self.scan.files.dockerfile, self.scan.digest)
+    def sources(self, prefix: str, files: str) -> _Sources:
+        build = self.build
+        settings = self.scan.files.dockerfile, build.arguments, build.target, build.platforms
+        return _Sources(prefix, _digest(files, settings, sorted(build.secrets)))
+
+    def sources_like(self, spec: Spec) -> _Sources:
+        """Return today's sources, hashed as for the label of `spec`. Raises CliError."""
+        if _label_of(spec).startswith(_LISTED):
+            return self.sources(_LISTED, self.scan.list_digest)
+        return self.sources("", self.scan.tar_digest)
 
     @property
     def title(self) -> str:
@@ -57,7 +76,8 @@ class _Group(NamedTuple):
     def unchanged(self, name: str) -> list[Spec]:
         """Return the deployed specs whose images have these sources, that of `name` first."""
         specs = sorted(self.deployed.values(), key=lambda spec: spec.get("Name") != name)
-        return [spec for spec in specs if _label_of(spec) == _label(self.sources, _image(spec))]
+        built = filter(_label_of, specs)
+        return [one for one in built if _label_of(one) == self.sources_like(one).label(_image(one))]
 
 
 def build_stack_images(
@@ -75,16 +95,13 @@ def build_stack_images(
     Equal builds run once. Each prints one line, or with `verbose` all its output. Raises CliError.
     The cluster's objects are not changed.
     """
-    groups = _groups(stack, builds, deployed)
+    groups = _groups(stack, builds, deployed, reads_all=again)
     last_built = 0
     for index, group in enumerate(groups):
         with _changing_nothing(group.title):
-            sources, shared = (
-                group.sources,
-                {} if again or group.build.always_runs else _reused(client, group),
-            )
+            images = {} if again or group.build.always_runs else _reused(client, group)
             text = "sources are unchanged"
-            if not shared:
+            if not images:
                 began, last_built = time.monotonic(), index
                 with BuildLog(group.title, verbose=verbose and not quiet, quiet=quiet) as log:
                     ids, sources = _build(client, group, log)
@@ -92,10 +109,12 @@ def build_stack_images(
                     shared = fetch_in_parallel(
                         group.deployed, functools.partial(_share_as, client, ids)
                     )
+                images = {name: (image, sources) for name, image in shared.items()}
                 text = f"built in {time.monotonic() - began:.0f} s"
         for spec in group.specs:
-            set_shared_image(spec["TaskTemplate"], shared[spec["Name"]])
-            spec["Labels"] = spec.get("Labels", {}) | {SOURCES: _label(sources, _image(spec))}
+            image, sources = images[spec["Name"]]
+            set_shared_image(spec["TaskTemplate"], image)
+            spec["Labels"] = spec.get("Labels", {}) | {SOURCES: sources.label(_image(spec))}
         if not quiet:
             click.echo(f"{group.title}: {text}")
     # No service names the earlier images yet, so they may have expired during the later builds.
@@ -139,7 +158,11 @@ def _changing_nothing(title: str) -> Iterator[None]:
 
 
 def _groups(
-    stack: Spec, builds: Mapping[str, BuildConfig], deployed: Mapping[str, Spec]
+    stack: Spec,
+    builds: Mapping[str, BuildConfig],
+    deployed: Mapping[str, Spec],
+    *,
+    reads_all: bool = False,
 ) -> list[_Group]:
     """Return the distinct builds. A missing Dockerfile is found here, before the first build."""
     found: list[_Group] = []
@@ -154,22 +177,25 @@ def _groups(
             found.append(_Group(build, specs, before, other.scan, other.kept_as))
             continue
         with _changing_nothing(", ".join(before)):
-            found.append(_Group(build, specs, before, _scan(build), specs[0]["Name"]))
+            scan = _scan(build, builds.values(), reads_all=reads_all or build.no_cache)
+        found.append(_Group(build, specs, before, scan, specs[0]["Name"]))
     return found
 
 
-def _reused(client: Client, group: _Group) -> dict[str, Spec]:
-    """Return a shared image with the group's sources for each service, or {} if there is none.
+def _reused(client: Client, group: _Group) -> dict[str, tuple[Spec, _Sources]]:
+    """Return an up-to-date shared image and its sources for each service, or {} if there is none.
 
     A service keeps its own image if it can, so that none of its tasks is replaced.
     """
     still_shared = functools.cache(lambda image: _still_shared(client, image))
     found = {}
     for name in group.deployed:
-        images = (still_shared(_image(spec)) for spec in group.unchanged(name))
-        if (shared := next(filter(None, images), None)) is None:
+        for spec in group.unchanged(name):
+            if shared := still_shared(_image(spec)):
+                found[name] = shared, group.sources_like(spec)
+                break
+        else:
             return {}
-        found[name] = shared
     return found
 
 
@@ -177,23 +203,19 @@ def _files_of(build: BuildConfig) -> object:
     return build.context, build.dockerfile
 
 
-def _scan(build: BuildConfig) -> ContextFingerprints:
+def _scan(
+    build: BuildConfig, all_builds: Iterable[BuildConfig], *, reads_all: bool
+) -> ContextFingerprints:
     if not any(path.is_file() for path in build.dockerfiles):
         raise CliError(
             f"there is no {build.dockerfiles[0]}; correct context: or dockerfile: under build:"
         )
-    return ContextFingerprints(
-        build_context.select_files(build.context, build.dockerfile, io.BytesIO())
-    )
-
-
-def _sources(build: BuildConfig, dockerfile: str, files: str) -> str:
-    settings = dockerfile, build.arguments, build.target, build.platforms
-    return _digest(files, settings, sorted(build.secrets))
-
-
-def _label(sources: str, image: str) -> str:
-    return _digest(sources, image)  # with the image, which `service update --image` may change
+    files = build_context.select_files(build.context, build.dockerfile, io.BytesIO())
+    contexts = [one.context for one in all_builds]
+    cache = digest_cache.cache_for(build.context, build.dockerfile, contexts)
+    if cache and not reads_all:
+        cache.load()
+    return ContextFingerprints(files, cache)
 
 
 def _label_of(spec: Spec) -> str:
@@ -217,7 +239,7 @@ def _still_shared(client: Client, image: str) -> Spec | None:
     return ignore_not_found(lambda: push_to_managers(client, [image], None))
 
 
-def _build(client: Client, group: _Group, log: BuildLog) -> tuple[list[str], str]:
+def _build(client: Client, group: _Group, log: BuildLog) -> tuple[list[str], _Sources]:
     """Return the id of the image for each platform, and the digest of the sources as sent."""
     build, ids = group.build, []
     deployed = next(filter(is_shared_image, map(_image, group.deployed.values())), None)
@@ -237,12 +259,13 @@ def _build(client: Client, group: _Group, log: BuildLog) -> tuple[list[str], str
             }
             post = functools.partial(_post_build, client, query, log)
             if id := _build_changes(client, group, post):
-                files = group.scan.digest
+                sources = group.sources(_LISTED, group.scan.list_digest)
             else:
                 context = group.scan.files.to_archive()
-                id, files = post(context.chunks), context.digest()
+                id = post(context.chunks)
+                sources = group.sources("", context.digest())
             ids.append(id)
-    return ids, _sources(build, group.scan.files.dockerfile, files)
+    return ids, sources
 
 
 def _build_changes(client: Client, group: _Group, post: Callable[..., str]) -> str:

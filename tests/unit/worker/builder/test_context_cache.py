@@ -65,7 +65,7 @@ def unpacked_anew(found: ContextFingerprints, directory: Path) -> str:
     directory.mkdir()
     context = found.files.to_archive()
     unpack(os.open(directory, os.O_RDONLY), "/", io.BytesIO(b"".join(context.chunks)), False, None)
-    assert context.digest() == found.digest
+    assert context.digest() == found.tar_digest
     return as_built(directory, found)
 
 
@@ -138,7 +138,7 @@ def test_the_digests_of_files_are_those_of_earlier_releases(project):
         path.chmod(0o775 if path.is_dir() else 0o644)
     (project / "link").symlink_to("dir/it's ü")
     found = scan(project)
-    assert found.digest == "b1c99d7110f5c3dffddab85f04463eebc39ee199f2e3cb636581cb185bfab19a"
+    assert found.tar_digest == "b1c99d7110f5c3dffddab85f04463eebc39ee199f2e3cb636581cb185bfab19a"
     key = as_built(project, found)
     assert key == "f57dcd7fc7af2a0a8dd804ed6bce109f66dfd5ffe3d9bb7761383ab9347f7375"
 
@@ -149,7 +149,7 @@ async def test_a_file_that_is_edited_after_the_scan_is_not_mistaken(node, projec
     (project / "a").write_text("2")
     await send(node, early)
     (project / "a").write_text("1")
-    assert early.digest != (found := scan(project)).digest
+    assert early.list_digest != (found := scan(project)).list_digest
     assert (await send(node, found))[0] == unpacked_anew(found, tmp_path / "new")
 
 

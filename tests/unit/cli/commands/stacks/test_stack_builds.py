@@ -50,6 +50,9 @@ class Daemon:
         yield {"aux": {"ID": f"sha256:{self.builds:064}"}}
         yield {"stream": f"Successfully built {0:012}\n"}
 
+    def get(self, *_: str, **__: str) -> Any:
+        return {"Version": "", "Fingerprints": []}
+
     def call(self, *_: str, query: dict[str, Any], patient: bool) -> Any:
         [image], name = query["image"], query["name"]
         if image in self.lost:
@@ -134,6 +137,22 @@ def test_only_the_groups_permission_to_write_is_no_change(daemon: Daemon, mode, 
     daemon.deploy()
     (daemon.directory / "Dockerfile").chmod(mode)
     assert daemon.deploy() == [builds] * 3
+
+
+@pytest.mark.parametrize("as_whole_tar", [False, True])
+def test_both_kinds_of_label_stay_until_a_file_changes(daemon: Daemon, as_whole_tar: bool) -> None:
+    """The label of a whole tar is also the one that earlier releases wrote."""
+    daemon.write("large", "x" * (1 << 20))
+    daemon.write("compose.yaml", f"services: {{web: {{build: {{no_cache: {as_whole_tar}}}}}}}")
+    daemon.deploy()
+    before = daemon.specs
+    assert before[0]["Labels"]["shoal.sources"].startswith("list-") != as_whole_tar
+    daemon.write("compose.yaml", "services: {web: {build: .}}")
+    (daemon.directory / "large").chmod(0o664)
+    assert daemon.deploy() == [1]
+    assert daemon.plan() == daemon.specs == before
+    daemon.write("large", "y" * (1 << 20))
+    assert [daemon.deploy(), daemon.deploy()] == [[2], [2]]
 
 
 def test_no_cache_builds_unchanged_sources_from_the_start(daemon: Daemon) -> None:
