@@ -280,6 +280,11 @@ class EndpointTable:
         item = self._items.get(("ingress", task_id))
         return item.address if isinstance(item, IngressBackend) else ""
 
+    def is_backend_address(self, address: str) -> bool:
+        """Whether the task at `address` serves published ports, or has done so until now."""
+        groups = self._backends.values()
+        return any(backend.address == address for group in groups for backend in group.values())
+
     def peers(self) -> Collection[Peer]:
         return self._peers.values()
 

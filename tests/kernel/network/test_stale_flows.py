@@ -13,6 +13,7 @@ from tests.kernel.network.rig import DEADLINE_S, ask, enter, spec
 from tests.support.stale_flows import flush_stale_flows
 from worker.network.conntrack_cleanup import ConntrackSweep
 from worker.network.controller import conntrack_sweeper
+from worker.network.model import HostPort
 from worker.network.netlink import conntrack, nft
 
 pytestmark = pytest.mark.root
@@ -54,6 +55,23 @@ async def test_only_clients_of_a_removed_task_are_searched(
     assert await say(flow) == "!ConnectionResetError"
     flow.kill()
     await flow.communicate()
+
+
+async def test_the_machine_is_searched_only_for_a_sandbox_with_published_ports(
+    make_lab: MakeLab, searched: list[object]
+) -> None:
+    lab = await make_lab(1)
+    [backend] = (await service(lab)).replicas
+    networks = lab.nodes[0].networks
+    worker = await networks.open_sandbox(spec("worker", "10.0.1.20"))
+    ports = (HostPort(protocol="tcp", published=9090, target=80),)
+    server = await networks.open_sandbox(replace(spec("server", "10.0.1.21"), host_ports=ports))
+    await flush_stale_flows(networks)
+    for sandbox, expected in ((worker, []), (server, [None]), (backend.sandbox, [None])):
+        searched.clear()
+        await networks.close_sandbox(sandbox.id)
+        await flush_stale_flows(networks)
+        assert searched == expected, sandbox.id
 
 
 async def test_nothing_waits_for_a_search_and_the_next_one_serves_all(

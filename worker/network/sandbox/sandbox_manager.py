@@ -507,7 +507,7 @@ class SandboxManager:
             if targets := self._targets(record, family):
                 table.remove_host_ports(targets[0].address)
 
-    def destroy(self, container_id: str) -> None:
+    def destroy(self, container_id: str, table: EndpointTable) -> None:
         """Remove a sandbox, its ports, and overlays that nothing else uses. Safe to repeat.
 
         After an error, published ports may still lead to the addresses of the sandbox.
@@ -530,7 +530,10 @@ class SandboxManager:
         self._journal.try_remove("sandboxes", container_id)
         if record is not None:
             self._release(record)
-            self.flush_conntrack(record.legs)
+            # A backend that has left the table has got its search then.
+            is_backend = any(map(table.is_backend_address, _reached_at(record.legs)))
+            if is_backend or record.spec.host_ports or record.sandbox.host_ports:
+                self.flush_conntrack(record.legs)
 
     def flush_conntrack(self, endpoints: Iterable[Endpoint]) -> None:
         """Make conntrack forget the connections from published ports to removed endpoints."""
