@@ -143,7 +143,10 @@ def main_job(code: Path, meet: Meet) -> Figures:
         service = LabService(story, 30)
         meet()
         before = cpu_time(cluster.machines)
-        for step in (service.create, service.update, service.update):
+        # Docker's default. Larger batches drift apart by chance, and then need up to twice as many
+        # writes, which would hide the difference between the versions.
+        create = partial(service.create, at_a_time=1)
+        for step in (create, service.update, service.update):
             step()
             meet()
         daemons = cpu_time(cluster.machines) - before
