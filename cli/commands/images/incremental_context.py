@@ -31,6 +31,7 @@ class ContextFingerprints:
         self._digests: dict[str, bytes] = {}  # by path
         self._fingerprints: dict[str, str] = {}  # by path
         self._links: dict[str, Header] = {}  # the hard links, by path
+        self._tar_hash = None if cache else hashlib.sha256()  # it needs the data of each file
         with files.explaining_errors():
             size = self._scan(cache)
         count = len(self._fingerprints)
@@ -49,10 +50,15 @@ class ContextFingerprints:
 
     @functools.cached_property
     def tar_digest(self) -> str:
-        """The digest that a `ContextArchive` would have. Reads all files. Raises CliError."""
-        total = hashlib.sha256()
-        for piece in self.files.tar_members():
-            total.update(build_context.encode_for_digest(piece))
+        """The digest that a `ContextArchive` would have. Raises CliError.
+
+        After a scan with a cache, this reads all files.
+        """
+        total = self._tar_hash
+        if total is None:
+            total = hashlib.sha256()
+            for piece in self.files.tar_members():
+                total.update(build_context.encode_for_digest(piece))
         total.update(self.files.ending)
         return total.hexdigest()
 
@@ -85,6 +91,8 @@ class ContextFingerprints:
         for piece in self._fingerprint(self.files.member(name, is_regular, linked)):
             if isinstance(piece, Header):
                 size = piece.size
+            if self._tar_hash is not None:
+                self._tar_hash.update(build_context.encode_for_digest(piece))
         return size
 
     def _fingerprint(self, member: Iterator[Piece]) -> Iterator[Piece]:

@@ -177,7 +177,7 @@ def _groups(
             found.append(_Group(build, specs, before, other.scan, other.kept_as))
             continue
         with _changing_nothing(", ".join(before)):
-            scan = _scan(build, builds.values(), reads_all=reads_all or build.no_cache)
+            scan = _scan(build, builds.values(), before.values(), reads_all=reads_all)
         found.append(_Group(build, specs, before, scan, specs[0]["Name"]))
     return found
 
@@ -204,16 +204,23 @@ def _files_of(build: BuildConfig) -> object:
 
 
 def _scan(
-    build: BuildConfig, all_builds: Iterable[BuildConfig], *, reads_all: bool
+    build: BuildConfig,
+    all_builds: Iterable[BuildConfig],
+    deployed: Iterable[Spec],
+    *,
+    reads_all: bool,
 ) -> ContextFingerprints:
     if not any(path.is_file() for path in build.dockerfiles):
         raise CliError(
             f"there is no {build.dockerfiles[0]}; correct context: or dockerfile: under build:"
         )
     files = build_context.select_files(build.context, build.dockerfile, io.BytesIO())
+    labels = filter(None, map(_label_of, deployed))
+    if not all(label.startswith(_LISTED) for label in labels):
+        return ContextFingerprints(files)  # such a label needs all data, so one pass serves both
     contexts = [one.context for one in all_builds]
     cache = digest_cache.cache_for(build.context, build.dockerfile, contexts)
-    if cache and not reads_all:
+    if cache and not (reads_all or build.no_cache):
         cache.load()
     return ContextFingerprints(files, cache)
 

@@ -61,7 +61,7 @@ class Laptop:
         if cache := cache_for(self.project, "", [self.project]):
             cache.load()
         found = ContextFingerprints(files, cache)
-        assert vars(found) == vars(expected)
+        assert vars(found) | {"_tar_hash": None} == vars(expected) | {"_tar_hash": None}
         return found
 
     def count_reads(self) -> list[int]:
@@ -112,6 +112,7 @@ def test_both_digests_notice_the_same_changes(laptop, seed):
         if rng.random() < 0.8:
             laptop.settle()
         found = laptop.scan()
+        assert found.tar_digest == ContextFingerprints(found.files).tar_digest
         pairs.add((found.list_digest, found.tar_digest))
     for digests in zip(*pairs, strict=True):
         assert len(set(digests)) == len(pairs)
