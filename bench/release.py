@@ -282,6 +282,12 @@ def round_trips(site: Site) -> list[str]:
     return found
 
 
+def build_began(site: Site) -> float:
+    """Return when the last deployment had scanned its files, and asked for the build."""
+    requests = map(str.split, (site.shell.home / "requests").read_text().splitlines())
+    return min(float(at) for at, _, _, url in requests if url.partition("?")[0].endswith("/build"))
+
+
 def check_programs(*more: str) -> None:
     """Exit with a message if something is missing that Shoal's side needs, or one of `more`."""
     if os.geteuid():
@@ -336,7 +342,7 @@ def report(shoal: list[Round], compose: list[Round]) -> None:
 def measure_growth(times: int) -> bool:
     """Print how much longer a release takes among many files. Return whether a request failed."""
     check_programs()
-    seconds, listing_s, has_failed = {}, {}, False
+    seconds, command_s, listing_s, has_failed = {}, {}, {}, False
     cluster = Cluster("bench-release")
     cluster.down()
     try:
@@ -345,7 +351,11 @@ def measure_growth(times: int) -> bool:
             site.write_sources(count)
             time.sleep(SETTLED_S)  # as in a real project, most files are not brand new
             site.deploy(f"first of {count}")
-            rounds = [site.deploy(f"change {count} {number}") for number in range(times)]
+            rounds, until_build = [], []
+            for number in range(times):
+                rounds.append(site.deploy(f"change {count} {number}"))
+                until_build.append(build_began(site) - rounds[-1].began)
+            command_s[count] = statistics.median(until_build)
             seconds[count] = statistics.median(one.moments[FIRST] for one in rounds)
             listing_s[count] = min(site.listing_s() for _ in range(3))
             has_failed |= any(one.failed for one in rounds)
@@ -353,10 +363,16 @@ def measure_growth(times: int) -> bool:
         cluster.down()
     print(f"median of {times}, seconds until {FIRST}")
     for count, taken in seconds.items():
-        print(f"{count:>7,} files {taken:6.2f}   only to list them: {listing_s[count]:.2f}")
-    floor = seconds[FEW] + listing_s[MANY] - listing_s[FEW]
+        parts = f"until the build {command_s[count]:.2f}, only to list them {listing_s[count]:.2f}"
+        print(f"{count:>7,} files {taken:6.2f}   {parts}")
+    least_command_s = command_s[FEW] + listing_s[MANY] - listing_s[FEW]
     print(f"ratio {seconds[MANY] / seconds[FEW]:.2f}")
-    print(f"floor {floor / seconds[FEW]:.2f}, if more files cost only one lstat each")
+    for count, condition in (
+        (MANY, "if each further file cost the command only one lstat"),
+        (FEW, "if the larger changed layer also cost nothing"),
+    ):
+        floor = least_command_s + seconds[count] - command_s[count]
+        print(f"floor {floor / seconds[FEW]:.2f}, {condition}")
     print(f"load average {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
     return has_failed
 
