@@ -1,4 +1,4 @@
-"""Reads from the kernel at which ports a task's container listens."""
+"""Reads the listening ports of a task's container from the kernel."""
 
 from collections.abc import Collection, Sequence, Set
 from pathlib import Path
@@ -14,7 +14,7 @@ from worker.network.sandbox.nft_rules import RESOLVER
 
 class RunningContainer(NamedTuple):
     pid: int
-    address: str  # on the node's bridge
+    address: str  # its IP address on the node's bridge network
     has_kernel_sockets: bool = True
 
 
@@ -25,7 +25,7 @@ class Sockets(NamedTuple):
 
 
 def read_sockets(pid: int, tcp: Set[int], udp: Set[int]) -> Sockets:
-    """Return the sockets of a process whose published ports lead to `tcp` and `udp`.
+    """Return a container's sockets. `tcp` and `udp` are the targets of its published ports.
 
     This function blocks, and raises OSError if the process has ended.
     """

@@ -98,7 +98,7 @@ class ContextFingerprints:
     def _fingerprint(self, member: Iterator[Piece]) -> Iterator[Piece]:
         """Yield the pieces of one member, and note its digest and fingerprint."""
         header = next(member, None)
-        if not isinstance(header, Header):  # a special file
+        if not isinstance(header, Header):  # a socket or the like, which the tar leaves out
             return
         yield header
         own = hashlib.sha256(build_context.encode_for_digest(header))

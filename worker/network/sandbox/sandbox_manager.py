@@ -530,7 +530,7 @@ class SandboxManager:
         self._journal.try_remove("sandboxes", container_id)
         if record is not None:
             self._release(record)
-            # A backend that has left the table has got its search then.
+            # Removing a backend from the endpoint table also flushes its conntrack entries.
             is_backend = any(map(table.is_backend_address, _reached_at(record.legs)))
             if is_backend or record.spec.host_ports or record.sandbox.host_ports:
                 self.flush_conntrack(record.legs)
