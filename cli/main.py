@@ -21,6 +21,7 @@ from cli.flags.command_suggestions import (
 from cli.flags.docker_compat import normalize_arguments
 from cli.output import closed_stdio, sanitize_terminal
 from cli.output.help_formatter import HelpFormatter
+from cli.process_exit import run_and_exit
 from common.version import VERSION
 
 # As with docker, the commands of these groups also work without the group's name. `ls` and `prune`
@@ -270,4 +271,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    run_and_exit(main)

@@ -12,7 +12,8 @@ def main() -> None:
     try:
         if not main_help.print_if_requested():
             from cli.main import main as run
+            from cli.process_exit import run_and_exit
 
-            run()
+            run_and_exit(run)
     finally:
         gc.freeze()
