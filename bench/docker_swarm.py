@@ -5,9 +5,10 @@ from pathlib import Path
 
 from lab.cluster import Cluster
 from lab.machine import Machine
+from lab.vm.vm_image import Image
 from lab.vm.vm_installed import with_docker
 from lab.vm.vm_machine import VirtualMachine
-from lab.vms.cluster import VirtualCluster
+from lab.vms.cluster import ARCH, VirtualCluster
 
 # Each machine gets its own, empty directories at these paths, which no setting can change. If
 # dockerd found the socket of this computer's containerd, it would use that one.
@@ -64,4 +65,6 @@ class DockerVirtualCluster(VirtualCluster):
     """A Docker swarm of virtual machines."""
 
     machine_type = DockerVirtualMachine
-    disk = staticmethod(with_docker)
+
+    def _disk(self) -> Image:
+        return with_docker(self._debian, ARCH)

@@ -5,9 +5,11 @@ an emulated machine. The original disk, without the package, stays as it is.
 """
 
 import hashlib
+import shlex
 import shutil
 import subprocess
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 
 from common.version import VERSION
@@ -19,6 +21,27 @@ _PROVISION = PROJECT / "vagrant/provision.sh"
 _APT = """\
 apt-get update -q
 DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends {packages}
+"""
+
+# Keeps the compiled modules of some packages, and puts those of the installed one in place when
+# `postinst` calls py3compile. That program then checks them, and compiles whatever does not fit.
+_PRECOMPILE = """\
+mkdir /opt/compiled
+for package in {packages}; do
+    dpkg-deb --extract "$package" /tmp/tree
+    cd /tmp/tree
+    python3 -m compileall -q -j 0 -s /tmp/tree -p / /tmp/tree/usr/lib/shoal/site-packages
+    find . -name '*.pyc' | tar -cf "/opt/compiled/$(dpkg-deb --field "$package" Version)" -T -
+    cd /
+    rm -r /tmp/tree
+done
+dpkg-divert --quiet --local --rename /usr/bin/py3compile
+cat >/usr/bin/py3compile <<'END'
+#!/bin/sh -e
+[ "$2" != shoal ] || tar -C / -xf "/opt/compiled/$(dpkg-query --show shoal | cut -f2)"
+exec /usr/bin/py3compile.distrib "$@"
+END
+chmod +x /usr/bin/py3compile
 """
 
 # Arguments: the disk, an empty directory, the project, and the commands that install the package.
@@ -50,6 +73,20 @@ def stock(debian: str, arch: str) -> Image:
 def rented(debian: str, arch: str) -> Image:
     """Return a disk with python3 and ca-certificates, like a cloud image. Raises LabError."""
     return _with_packages(stock(debian, arch), "rented", "python3 ca-certificates")
+
+
+def precompiled(base: Image, packages: Sequence[Path]) -> Image:
+    """Return a copy of `base` on which these packages of Shoal install without compiling.
+
+    An emulated machine would need many minutes for that. The packages are files in the project.
+    Raises LabError.
+    """
+    inside = (str(Path("/mnt", package.relative_to(PROJECT))) for package in packages)
+    commands = _PRECOMPILE.format(packages=shlex.join(inside))
+    digest = hashlib.sha256(commands.encode())
+    for package in packages:
+        digest.update(package.read_bytes())
+    return _with(base, "compiled", digest.hexdigest()[:12], commands)
 
 
 def installed(debian: str, arch: str) -> Image:

@@ -34,7 +34,7 @@ def vms(context: click.Context, prefix: str, debian: str) -> None:
 def play(context: click.Context, only_upgrade: bool) -> None:
     """Install the last release; count failed requests during its upgrade, failures and reboots."""
     packages = vms_story.Packages(present=built_package(ARCH), last=last_package(ARCH))
-    cluster = BareCluster(**context.find_root().params)
+    cluster = BareCluster(**context.find_root().params, packages=packages)
     sys.exit(vms_story.run(cluster, packages, only_upgrade=only_upgrade))
 
 

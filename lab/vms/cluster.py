@@ -2,6 +2,7 @@
 
 import os
 import platform
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
@@ -9,7 +10,8 @@ import click
 from lab.cluster import ROOT, Cluster
 from lab.namespaces import LabError
 from lab.vm import vm_qemu
-from lab.vm.vm_installed import copy, installed, rented
+from lab.vm.vm_image import Image
+from lab.vm.vm_installed import copy, installed, precompiled, rented
 from lab.vm.vm_machine import VirtualMachine
 
 ARCH = "arm64" if platform.machine() == "aarch64" else "amd64"
@@ -20,7 +22,6 @@ class VirtualCluster(Cluster):
     """A cluster of virtual machines. Their names are m1, m2 and so on."""
 
     machine_type = VirtualMachine
-    disk = staticmethod(installed)  # returns the disk with which all machines begin
 
     def __init__(self, prefix: str, *, debian: str = "12", root: Path = ROOT) -> None:
         super().__init__(prefix, root=root, settings={"arch": ARCH})
@@ -32,14 +33,24 @@ class VirtualCluster(Cluster):
         image = self.directory / "image"
         # Use a copy, because the cached image may be replaced while the machines run.
         if not image.exists():
-            copy(self.disk(self._debian, ARCH), image, link=True)
+            copy(self._disk(), image, link=True)
         super().prepare(machines, managers)
+
+    def _disk(self) -> Image:
+        """Return the disk with which all machines begin."""
+        return installed(self._debian, ARCH)
 
 
 class BareCluster(VirtualCluster):
-    """Virtual machines with Debian as a provider installs it, without Shoal."""
+    """Virtual machines with Debian as a provider installs it, which will get `packages`."""
 
-    disk = staticmethod(rented)
+    def __init__(self, prefix: str, *, debian: str, packages: Sequence[Path]) -> None:
+        super().__init__(prefix, debian=debian)
+        self._packages = packages
+
+    def _disk(self) -> Image:
+        disk = rented(self._debian, ARCH)
+        return disk if vm_qemu.has_kvm(ARCH) else precompiled(disk, self._packages)
 
 
 def be_patient() -> None:
