@@ -33,8 +33,8 @@ $(VENV)/.ready: pyproject.toml package/constraints-dev.txt
 	@echo "Making a virtual environment in $(VENV) with $$($(PYTHON) --version)"
 	@$(PYTHON) -m venv $(VENV)
 	@echo "Installing Shoal and what its tests need there; this takes a minute or two"
-	@$(BIN)/pip install -qq --disable-pip-version-check --constraint package/constraints-dev.txt --editable '.[dev]'
-	@$(BIN)/python -m compileall -qq cli common lab manager node worker # or the first daemons all do it at once
+	@$(BIN)/pip install -qq --disable-pip-version-check --no-compile --constraint package/constraints-dev.txt --editable '.[dev]'
+	@$(BIN)/python -m compileall -qq -j 0 $(VENV)/lib cli common lab manager node worker # or the first daemons all do it at once
 	@echo "Done: $(BIN)/shoal and $(BIN)/shoald are ready"
 	@touch $@
 
@@ -131,10 +131,10 @@ kernel-tests: setup test-programs
 
 # What `make test` has left out
 program-tests:
-	$(PYTEST) -m extra_programs tests/unit $(MAIN_TESTS)
+	$(PYTEST) -m extra_programs $(MAIN_TESTS)
 
 sweep-tests: setup
-	$(PYTEST) -n auto --dist worksteal -m 'sweep and not extra_programs' tests/unit
+	$(PYTEST) -n auto --dist worksteal -m 'sweep or extra_programs' tests/unit
 
 # A lab keeps about one core busy. The files start in the order of tests/integration/conftest.py, the longest first. In
 # the order of xdist, one worker would still be busy long after the others.
