@@ -28,15 +28,13 @@ help: ## list the targets
 
 NEED_PYTHON = test -n "$(PYTHON)" || { echo "Shoal needs Python 3.11 or newer with venv: apt-get install python3 python3-venv"; exit 1; }
 
-# Modules are compiled here, on all cores, or the first daemons would all do it at once. As with pip, one that does not
-# compile is no error until it is imported.
 $(VENV)/.ready: pyproject.toml package/constraints-dev.txt
 	@$(NEED_PYTHON)
 	@echo "Making a virtual environment in $(VENV) with $$($(PYTHON) --version)"
 	@$(PYTHON) -m venv $(VENV)
 	@echo "Installing Shoal and what its tests need there; this takes a minute or two"
-	@$(BIN)/pip install -qq --disable-pip-version-check --no-compile --constraint package/constraints-dev.txt --editable '.[dev]'
-	@$(BIN)/python -m compileall -qq -j 0 $(VENV)/lib cli common lab manager node worker || true
+	@$(BIN)/pip install -qq --disable-pip-version-check --constraint package/constraints-dev.txt --editable '.[dev]'
+	@$(BIN)/python -m compileall -qq cli common lab manager node worker # or the first daemons all do it at once
 	@echo "Done: $(BIN)/shoal and $(BIN)/shoald are ready"
 	@touch $@
 
