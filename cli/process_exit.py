@@ -1,4 +1,4 @@
-"""Ends the command's process without the exit handlers of C libraries.
+"""Exits the CLI without running the atexit handlers of C libraries.
 
 OpenSSL has one that frees its memory, also while other threads use it. The command has such
 threads, for example to relay TLS, so it could crash after its work was done. Joining them is not
@@ -12,14 +12,14 @@ from collections.abc import Callable
 
 
 def run_and_exit(main: Callable[[], None]) -> None:
-    """Run `main`. If it exits with a code, end the process after Python's own exit handlers."""
+    """Run `main`. After `sys.exit(NUMBER)`, run Python's atexit handlers, then `os._exit`."""
     code: object = None
 
     def end() -> None:
         if isinstance(code, int) and _flush():
             os._exit(code)
 
-    atexit.register(end)  # before those of `main`, so that it runs after them
+    atexit.register(end)  # handlers run in reverse order, so this one runs after those of `main`
     try:
         main()
     except SystemExit as leaving:
@@ -28,7 +28,7 @@ def run_and_exit(main: Callable[[], None]) -> None:
 
 
 def _flush() -> bool:
-    """Return whether all output is written. If not, Python's usual exit reports the error."""
+    """Flush stdout and stderr. Return False on an error, which Python reports at shutdown."""
     try:
         sys.stdout.flush()
         sys.stderr.flush()

@@ -23,8 +23,8 @@ apt-get update -q
 DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends {packages}
 """
 
-# Keeps the compiled modules of some packages, and puts those of the installed one in place when
-# `postinst` calls py3compile. That program then checks them, and compiles whatever does not fit.
+# Stores each package's bytecode, and wraps py3compile to first unpack the bytecode of the installed
+# version. The real py3compile skips files that are up to date. Other versions fail to install.
 _PRECOMPILE = """\
 mkdir /opt/compiled
 for package in {packages}; do
@@ -76,10 +76,10 @@ def rented(debian: str, arch: str) -> Image:
 
 
 def precompiled(base: Image, packages: Sequence[Path]) -> Image:
-    """Return a copy of `base` on which these packages of Shoal install without compiling.
+    """Return a copy of the disk image `base` with the bytecode of Shoal's .deb `packages`.
 
-    An emulated machine would need many minutes for that. The packages are files in the project.
-    Raises LabError.
+    Compiling it during the installation is slow under emulation. The packages must be inside the
+    project's directory. Raises LabError.
     """
     inside = (str(Path("/mnt", package.relative_to(PROJECT))) for package in packages)
     commands = _PRECOMPILE.format(packages=shlex.join(inside))

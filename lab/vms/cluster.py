@@ -37,12 +37,12 @@ class VirtualCluster(Cluster):
         super().prepare(machines, managers)
 
     def _disk(self) -> Image:
-        """Return the disk with which all machines begin."""
+        """Return the base disk image of all machines."""
         return installed(self._debian, ARCH)
 
 
 class BareCluster(VirtualCluster):
-    """Virtual machines with Debian as a provider installs it, which will get `packages`."""
+    """Virtual machines with plain Debian. Shoal is installed later, from `packages`."""
 
     def __init__(self, prefix: str, *, debian: str, packages: Sequence[Path]) -> None:
         super().__init__(prefix, debian=debian)
