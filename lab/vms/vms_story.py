@@ -21,7 +21,6 @@ from lab.release import LAST
 from lab.scenario import PORT, REPLICAS, SERVICE, RunningLoad, Scenario, total
 from lab.vms.first_day import FirstDay
 
-_PAUSE_S = 0.05  # time between two requests to the same machine
 _HEARTBEAT_MAX_S = 60
 
 
@@ -53,6 +52,14 @@ def run(cluster: Cluster, packages: Packages, *, only_upgrade: bool) -> int:
             f"\n{story.failed} requests failed, without those to machines that lost their power."
         )
     return 1 if story.failed else 0
+
+
+def _pause_s() -> float:
+    """Return the time between two requests to the same machine.
+
+    At the rate of real machines, emulated ones would spend most of their CPU time on the answers.
+    """
+    return 0.05 * patience()
 
 
 def _is_wanted(task: dict[str, Any]) -> bool:
@@ -142,7 +149,7 @@ class _Story:
         self._wait_all_running()
         self._drain_and_reboot(first)
         with self._step("afterwards", machines):
-            time.sleep(100 * _PAUSE_S)
+            time.sleep(100 * _pause_s())
 
     def _boot(self, machine: Machine) -> None:
         machine.boot()
@@ -224,7 +231,7 @@ class _Story:
             self._cluster.switch,
             f"http://{machine.ip}:{PORT}/",
             workers=1,
-            options=("--pause", str(_PAUSE_S)),
+            options=("--pause", str(_pause_s())),
             timeout_s=TIMEOUT_S * patience(),
         )
 
