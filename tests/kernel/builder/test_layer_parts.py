@@ -295,7 +295,7 @@ async def test_uploads_of_changes_give_the_files_and_keys_of_a_build_from_nothin
             assert node.output.count("Using cache") == text.count("\n") - 1
             with monkeypatch.context() as patch:
                 patch.setattr(layer_parts, "MIN_MEMBERS", 10**9)
-                whole = await other.build(kept.files, fresh=True)
+                whole = await other.build(project, fresh=True)
         assert saved_files(await node.save(image)) == saved_files(await other.save(whole))
         assert without_times(node.files(image)) == without_times(other.files(whole))
         if rng.random() < 0.15:
