@@ -143,8 +143,9 @@ class Timeline:
             if new.update_status is not None and new.update_status.state != _update_state(old):
                 severity, text = _UPDATE_WORDS.get(new.update_status.state, ("info", ""))
                 message = new.update_status.message
-                tail = f": {message}" if severity == "error" and message else ""
-                said += [(severity, text + tail)] if text else []
+                if severity == "error" and message:
+                    text = message if message.startswith(text) else f"{text}: {message}"
+                said += [(severity, text)] if text else []
         for severity, text in said:
             self._add(new, "service", new.spec.name, severity, text)
 

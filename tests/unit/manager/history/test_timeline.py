@@ -72,6 +72,14 @@ async def test_the_timeline_records_the_changes_of_a_service(store, timeline):
     ]
 
 
+async def test_a_pause_is_named_once(store, timeline):
+    web = build.service("web")
+    await put(store, web)
+    paused = UpdateStatus(state="paused", message="update paused due to task 1")
+    await put(store, replace(store.view().get(type(web), web.id), update_status=paused))
+    assert entries_of(timeline)[-1] == ("error", "service", "web", "update paused due to task 1")
+
+
 async def test_a_change_by_a_deployment_has_its_number_and_message(store, timeline):
     await put(store, web := build.service("web"))
     step = DeploymentStep(
