@@ -19,6 +19,7 @@ from worker.builder import build_context, entitlements
 from worker.builder.build_request import BuildRequest, Take, normalize_context_name
 from worker.builder.build_state import BuildState
 from worker.builder.builtin_build_args import is_built_in_arg, parse_built_in_args
+from worker.builder.cache_cutoff import choose_cutoff
 from worker.builder.image_state import (
     ImageState,
     load_from_store,
@@ -167,6 +168,7 @@ class Builder:
             request.fresh,
             created,
             tenant=request.user,
+            cutoff=choose_cutoff(request, sources, self._clock.now()),
             used=used,
         )
 
@@ -181,9 +183,13 @@ class Builder:
         user.
         """
         found = []
+        is_native = manifest.parse_platform(request.platform) == manifest.parse_platform()
+        # In the store, a deployed image's name means the native one, which has its own cutoff.
+        may_be_stored = is_native or not request.service
         for name in request.cache_from:
             try:
-                if request.tenant is None or not request.tenant.needs_registry(name):
+                must_pull = request.tenant is not None and request.tenant.needs_registry(name)
+                if may_be_stored and not must_pull:
                     with contextlib.suppress(NotFound):
                         found.append(load_from_store(self._images, name))
                         continue

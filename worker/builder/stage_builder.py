@@ -27,6 +27,7 @@ from worker.builder import (
 )
 from worker.builder.build_request import normalize_context_name
 from worker.builder.build_state import BuildState
+from worker.builder.cache_cutoff import with_cutoff
 from worker.builder.copy_sources import CopySource
 from worker.builder.directory_copy import DirectoryCopy
 from worker.builder.file_tree import EntryHash
@@ -525,7 +526,8 @@ class StageBuilder:
         `told` describes the step to the cache, and `shown` is its line in the image's history. For
         `depends`, see `StepCache.find`.
         """
-        before, images = self._state, self._shared.images
+        before = with_cutoff(self._state, self._shared.cache.cutoff)
+        images = self._shared.images
         chosen = before.settings if after is None else after
         if told.startswith(_NOTHING):
             told = " ".join([*(chosen.get("Shell") or image_config.DEFAULT_SHELL), told])

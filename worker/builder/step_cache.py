@@ -33,6 +33,7 @@ class StepCache:
         created: dt.datetime | None = None,
         *,
         tenant: str = "",
+        cutoff: str = "",
         used: set[str],
     ) -> None:
         """Prepare the build cache for one build.
@@ -40,9 +41,11 @@ class StepCache:
         `sources`: the images of --cache-from, whose steps can also be reused. `fresh`: reuse
         nothing. `created`: the time for all steps, if the build uses a fixed time. `tenant`:
         only builds with the same value share results. `used` gets the key of each entry of the
-        cache that the build uses.
+        cache that the build uses. `cutoff`: steps from before this time run again.
         """
         self.used = used
+        # A fixed time hides the age of steps, and asks for the same image from each build.
+        self.cutoff = cutoff if created is None else ""
         self._suffix = f" # {created.isoformat()}" if created is not None else ""
         self._tenant = tenant
         self._images = images
@@ -71,8 +74,10 @@ class StepCache:
         self.used.add(key)
         step = await self._images.build_cache.find(key, now)
         if step is not None:
-            added = step.record.layers[len(before.layers) :]
-            made = grow(json.loads(step.config)["created"], added)
+            created = json.loads(step.config)["created"]
+            if str(created) < self.cutoff:
+                return None  # not from `sources`: another role's result must not replace this one
+            made = grow(created, step.record.layers[len(before.layers) :])
             # The image can have other settings now, such as new labels. If so, store the result
             # again.
             if made.raw.decode() != step.config:

@@ -2,6 +2,7 @@
 
 import contextlib
 import hashlib
+import itertools
 import json
 import os
 import shutil
@@ -18,6 +19,7 @@ from lab import images
 from lab.api import patience, wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
+from tests.integration.machine_network import is_open
 from tests.integration.stacks.local_ssh import PROGRAM, SSH
 from tests.support.paths import ROOT
 
@@ -33,6 +35,15 @@ COPY source.txt /
 RUN read word </source.txt; read id </proc/sys/kernel/random/uuid; echo "$word $id" >/program
 FROM base
 COPY --from=compile /program /
+STOPSIGNAL SIGKILL
+CMD ["/bin/sleep", "1000"]
+"""
+# As with a real base image, the platforms have different first layers, and so share no cached step.
+WITHOUT_RUN = """
+FROM scratch
+ARG TARGETARCH
+COPY source.txt /$TARGETARCH
+COPY busybox /bin/sleep
 STOPSIGNAL SIGKILL
 CMD ["/bin/sleep", "1000"]
 """
@@ -74,8 +85,12 @@ class Project:
             "PYTHONPATH": str(ROOT),
             "SHOAL_HOST": host or self.via.host,
         }
+        command = [sys.executable, "-m", "cli.main", *arguments]
+        if host.startswith("tcp://"):
+            variables |= {"DOCKER_TLS_VERIFY": "1", "DOCKER_CERT_PATH": f"{self.directory}/ci"}
+            command = self.lab.switch.enter(command, self.directory)
         return subprocess.Popen(
-            [sys.executable, "-m", "cli.main", *arguments],
+            command,
             cwd=self.directory,
             env=variables,
             stdout=subprocess.PIPE,
@@ -95,6 +110,12 @@ class Project:
 
     def deploy(self, *options: str, code: int = 0, host: str = "") -> str:
         return self.shoal("stack", "deploy", "-d", *options, self.name, code=code, host=host)
+
+    def add_deploy_role(self) -> str:
+        """Return the host at which commands have the role deploy."""
+        self.shoal("access", "add", self.name, "--role=deploy", f"--stack={self.name}", "--out=ci")
+        wait_until(lambda: is_open(self.via, 2376), "the manager accepts certificates", 30)
+        return f"tcp://{self.via.ip}:2376"
 
     def inspect(self) -> dict[str, Any]:
         return self.via.api.get(f"/services/{self.service}")
@@ -225,6 +246,53 @@ def test_only_changed_sources_replace_tasks_whichever_manager_is_asked(project: 
     image = project.image()
     project.deploy("--no-cache")
     assert project.image() != image
+
+
+@pytest.mark.parametrize("other", ["manager", "role"])
+def test_no_cache_lasts_through_releases_with_another_cache(project: Project, other: str) -> None:
+    project.write("web/Dockerfile", f"{DOCKERFILE}COPY page /\n")
+    first = project.via.host
+    second = project.add_deploy_role() if other == "role" else project.lab.machines[1].host
+    numbers = itertools.count()
+
+    def release(host: str, *options: str) -> str:
+        project.write("web/page", str(next(numbers)))
+        project.deploy(*options, host=host)
+        return project.program()
+
+    old = release(second)
+    renewed = release(first, "--no-cache")
+    assert release(first) == renewed
+    renewed_too = release(second)
+    assert old not in (renewed, renewed_too)
+    assert [release(first), release(second)] == [renewed, renewed_too]
+
+
+SHARED_STEP = pytest.mark.xfail(
+    reason="platforms with equal layers share a cached step, which keeps only the last one's time",
+    raises=AssertionError,
+)
+
+
+@pytest.mark.parametrize(
+    ("platforms", "first_file"),
+    [
+        ("linux/s390x, linux/OWN", "$TARGETARCH"),
+        ("linux/OWN, linux/s390x", "$TARGETARCH"),
+        pytest.param("linux/OWN, linux/s390x", "same", marks=SHARED_STEP),
+    ],
+)
+def test_a_rebuild_after_no_cache_gives_the_same_image(
+    project: Project, platforms: str, first_file: str
+) -> None:
+    build = f"{{context: web, platforms: [{platforms.replace('OWN', images.architecture())}]}}"
+    project.write("compose.yaml", COMPOSE.replace("build: web", f"build: {build}"))
+    project.write("web/Dockerfile", WITHOUT_RUN.replace("$TARGETARCH", first_file))
+    project.deploy("--no-cache")
+    image = project.image()
+    for _ in range(2):  # the second time, the manager's store has the image under its shared name
+        project.deploy("--rebuild")
+        assert project.image() == image
 
 
 def test_a_build_that_fails_or_is_cancelled_changes_nothing(project: Project) -> None:
