@@ -184,7 +184,8 @@ class Builder:
         """
         found = []
         is_native = manifest.parse_platform(request.platform) == manifest.parse_platform()
-        # In the store, a deployed image's name means the native one, which has its own cutoff.
+        # The local store resolves a multi-platform image to this node's platform. Each platform has
+        # its own cache cutoff, so a cross-platform build pulls the matching image.
         may_be_stored = is_native or not request.service
         for name in request.cache_from:
             try:

@@ -1,4 +1,4 @@
-"""Carries the time of a service's last `--no-cache` from each image to the next. Does no I/O.
+"""Records a service's last `--no-cache` build time in its image config. Does no I/O.
 
 Each manager has a build cache for each tenant, and `--no-cache` renews only one. Without this
 cutoff, a release through another would bring the old downloads back. Times are those of
@@ -13,11 +13,14 @@ import msgspec
 from worker.builder.build_request import BuildRequest
 from worker.builder.image_state import ImageState, encode_config, format_timestamp
 
-_FIELD = "shoal.cache-cutoff"  # in an image's configuration
+_FIELD = "shoal.cache-cutoff"  # top-level key in the image config JSON
 
 
 def choose_cutoff(request: BuildRequest, sources: Sequence[ImageState], now: dt.datetime) -> str:
-    """Return the time before which cached steps are outdated. `sources` has the deployed image."""
+    """Return the time before which cache entries are stale.
+
+    `sources` are the `--cache-from` images; `stack deploy` passes the deployed one.
+    """
     if not request.service:
         return ""
     if request.fresh:
@@ -27,7 +30,7 @@ def choose_cutoff(request: BuildRequest, sources: Sequence[ImageState], now: dt.
 
 
 def with_cutoff(state: ImageState, cutoff: str) -> ImageState:
-    """Return `state` with this cutoff instead of one that its base image may have."""
+    """Set the cutoff in the image config, overriding any inherited from the base image."""
     if state.config.get(_FIELD, "") == cutoff:
         return state
     return msgspec.structs.replace(state, raw=encode_config({**state.config, _FIELD: cutoff}))

@@ -44,7 +44,7 @@ class StepCache:
         cache that the build uses. `cutoff`: steps from before this time run again.
         """
         self.used = used
-        # A fixed time hides the age of steps, and asks for the same image from each build.
+        # With SOURCE_DATE_EPOCH, all steps have one timestamp, and the image must be reproducible.
         self.cutoff = cutoff if created is None else ""
         self._suffix = f" # {created.isoformat()}" if created is not None else ""
         self._tenant = tenant
@@ -76,7 +76,9 @@ class StepCache:
         if step is not None:
             created = json.loads(step.config)["created"]
             if str(created) < self.cutoff:
-                return None  # not from `sources`: another role's result must not replace this one
+                # Stale, so run it again. A layer from --cache-from may be another tenant's, and
+                # must not overwrite this cache entry.
+                return None
             made = grow(created, step.record.layers[len(before.layers) :])
             # The image can have other settings now, such as new labels. If so, store the result
             # again.
