@@ -8,6 +8,7 @@ import pytest
 from lab import images
 from lab.api import wait_until
 from lab.namespaces import LabError
+from worker.volumes import per_copy_metadata_file
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 
@@ -77,6 +78,7 @@ class Node:
         self.report = self.state_dir / "volumes/data/_data/report"
         self.report.write_text("worth a year")
         self.processes = self.running()
+        self.numbers = {}
 
     @property
     def state_dir(self):
@@ -107,6 +109,15 @@ class Node:
             if path.is_file() and not path.is_symlink() and is_ours and is_read:
                 found.append(path)
         return found
+
+    def damage_for(self, path, shift):
+        """Files come and go, so a file keeps its number: a second flip would repair it."""
+        number = self.numbers.setdefault(path, len(self.numbers))
+        return DAMAGES[(number + shift) % len(DAMAGES)]
+
+    def has_mark(self):
+        mark = per_copy_metadata_file.read(self.state_dir / "volumes/data")
+        return mark is not None and mark.volume == "data"
 
     def restart_with(self, damaged):
         """Kill the daemon, write the `damaged` files, and start it."""
@@ -161,14 +172,14 @@ def test_a_node_starts_although_all_its_files_are_damaged(node, of_copies, shift
     """For each `shift`, a file is damaged in another way."""
     wanted = [path for path in node.files() if path.name.endswith(".copy") == of_copies]
     damaged = {
-        path: DAMAGES[(number + shift) % len(DAMAGES)](data)
-        for number, path in enumerate(wanted)
-        if (data := path.read_bytes())
+        path: node.damage_for(path, shift)(data) for path in wanted if (data := path.read_bytes())
     }
     node.restart_with(damaged)
     assert node.losses() == []
     assert node.refusals() == ""
     assert node.unnamed([path.name for path in damaged]) == []
+    wait_until(node.has_mark, "the leader writes the volume's mark again", 30)
+    assert node.losses() == []
 
 
 def test_containers_continue_on_a_read_only_disk(node):
