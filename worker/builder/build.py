@@ -20,6 +20,7 @@ from worker.builder.build_request import BuildRequest, Take, normalize_context_n
 from worker.builder.build_state import BuildState
 from worker.builder.builtin_build_args import is_built_in_arg, parse_built_in_args
 from worker.builder.cache_cutoff import choose_cutoff
+from worker.builder.image_owner import trusted_sources, with_owner
 from worker.builder.image_state import (
     ImageState,
     load_from_store,
@@ -121,6 +122,7 @@ class Builder:
                 if len(plans) > 1:
                     await report({"stream": f"Platform {name}\n"})
                 wanted = msgspec.structs.replace(request, platform=name)
+                sources = await self._sources(wanted, report)
                 shared = BuildState(
                     engine=self._engine,
                     images=self._images,
@@ -130,7 +132,7 @@ class Builder:
                     dockerfile=dockerfile,
                     planned=frozenset(one.stage.number for one in todo.stages),
                     steps=_steps(dockerfile, todo),
-                    cache=await self._cache(wanted, built_in.created, report, used),
+                    cache=self._cache(wanted, built_in.created, [*sources.values()], used),
                     caches=self._caches,
                     workspace=workspace,
                     context=context,
@@ -138,7 +140,7 @@ class Builder:
                     built_in=built_in,
                 )
                 stages = _Stages(shared, todo, report)
-                states.append(await stages.build())
+                states.append(await stages.build(sources))
             await _warn_of_unused_arguments(request, stages.declared, report)
             if len(states) == 1:
                 return await self._finish(request, states[0], report)
@@ -157,14 +159,17 @@ class Builder:
                 await found[name].fetch_remote(source, request.client)
         return found
 
-    async def _cache(
-        self, request: BuildRequest, created: dt.datetime | None, report: Report, used: set[str]
+    def _cache(
+        self,
+        request: BuildRequest,
+        created: dt.datetime | None,
+        sources: list[ImageState],
+        used: set[str],
     ) -> StepCache:
-        sources = await self._sources(request, report)
         return StepCache(
             self._images,
             self._clock,
-            sources,
+            trusted_sources(sources, request.user),
             request.fresh,
             created,
             tenant=request.user,
@@ -176,13 +181,13 @@ class Builder:
         """Remove the files of a build in the background."""
         self._background.start(run_in_thread_shielded(workspace.remove), "remove a build's files")
 
-    async def _sources(self, request: BuildRequest, report: Report) -> list[ImageState]:
-        """Return the images of --cache-from.
+    async def _sources(self, request: BuildRequest, report: Report) -> dict[str, ImageState]:
+        """Return the images of --cache-from, by name.
 
         Missing images are pulled. Images that cannot be used are left out, with a warning to the
         user.
         """
-        found = []
+        found = {}
         is_native = manifest.parse_platform(request.platform) == manifest.parse_platform()
         # The local store resolves a multi-platform image to this node's platform. Each platform has
         # its own cache cutoff, so a cross-platform build pulls the matching image.
@@ -192,13 +197,13 @@ class Builder:
                 must_pull = request.tenant is not None and request.tenant.needs_registry(name)
                 if may_be_stored and not must_pull:
                     with contextlib.suppress(NotFound):
-                        found.append(load_from_store(self._images, name))
+                        found[name] = load_from_store(self._images, name)
                         continue
                 auth = await request.client.credentials(parse(name))
                 pulled = await self._images.pull(
                     name, auth, request.platform, user=request.user, for_build=True
                 )
-                found.append(load_from_store(self._images, pulled.id))
+                found[name] = load_from_store(self._images, pulled.id)
             except ShoalError as error:
                 await report({"stream": f"[Warning] --cache-from {name} is left out: {error}\n"})
         return found
@@ -308,10 +313,10 @@ class _Stages:
         self._results: dict[int, StageResult] = {}
         self._failed = -1
 
-    async def build(self) -> ImageState:
+    async def build(self, sources: dict[str, ImageState]) -> ImageState:
         """Build the stages, and return the last stage's image. Raises ShoalError, OSError.
 
-        If one stage fails, the others are cancelled.
+        `sources` are the images of --cache-from. If one stage fails, the others are cancelled.
         """
         count = await self._show_arguments()
         jobs = [self._take_turns()]
@@ -332,6 +337,7 @@ class _Stages:
             raise Invalid("No image was generated. Is your Dockerfile empty?")
         platform = self._shared.request.platform
         result = with_platform(state, manifest.parse_platform(platform)) if platform else state
+        result = with_owner(result, self._shared.request.user, sources)
         if result.id != state.id:  # clients take the last id for the built image
             await self._report({"aux": {"ID": result.id}})
         return result

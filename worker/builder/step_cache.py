@@ -76,8 +76,6 @@ class StepCache:
         if step is not None:
             created = json.loads(step.config)["created"]
             if str(created) < self.cutoff:
-                # Stale, so run it again. A layer from --cache-from may be another tenant's, and
-                # must not overwrite this cache entry.
                 return None
             made = grow(created, step.record.layers[len(before.layers) :])
             # The image can have other settings now, such as new labels. If so, store the result

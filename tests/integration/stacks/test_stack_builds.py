@@ -38,6 +38,7 @@ COPY --from=compile /program /
 STOPSIGNAL SIGKILL
 CMD ["/bin/sleep", "1000"]
 """
+ONE_STAGE = DOCKERFILE.replace("FROM base\nCOPY --from=compile /program /\n", "")
 # As with a real base image, the platforms have different first layers, and so share no cached step.
 WITHOUT_RUN = """
 FROM scratch
@@ -74,7 +75,7 @@ class Project:
 
     def write(self, name: str, text: str) -> Path:
         path = self.directory / name
-        path.parent.mkdir(exist_ok=True)
+        path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
         return path
 
@@ -266,6 +267,40 @@ def test_no_cache_lasts_through_releases_with_another_cache(project: Project, ot
     renewed_too = release(second)
     assert old not in (renewed, renewed_too)
     assert [release(first), release(second)] == [renewed, renewed_too]
+
+
+@pytest.mark.parametrize("stage", ["step", "cache mount"])
+def test_a_roles_layers_do_not_reach_another_stack(project: Project, stage: str) -> None:
+    """The role's build stands for one with a forged history: no other gives the same file."""
+    prune(project.via)  # or the admins' cache has the first steps, with other timestamps
+    project.write("web/Dockerfile", ONE_STAGE)
+    project.deploy(host=project.add_deploy_role())
+    of_role = project.program()
+    leaves = "RUN --mount=type=cache,target=/cache read line </program; echo $line >/cache/left\n"
+    project.write("web/Dockerfile", ONE_STAGE + leaves)
+    project.deploy()
+
+    other = Project(project.lab, project.directory / "other", f"other{project.name}")
+    takes = "RUN --mount=type=cache,target=/cache read line </cache/left; echo $line >/program\n"
+    other.write("web/Dockerfile", ONE_STAGE + (takes if stage == "cache mount" else ""))
+    other.write("web/source.txt", (project.directory / "web/source.txt").read_text())
+    other.deploy()
+    assert other.program().startswith(f"{project.name}-1 ")
+    assert other.program() != of_role
+
+
+@pytest.mark.parametrize(("first", "second"), [("admin",) * 2, ("admin", "role"), ("role",) * 2])
+def test_a_build_without_a_cache_reuses_a_deployed_image_that_it_can_trust(
+    project: Project, first: str, second: str
+) -> None:
+    hosts = {"admin": project.via.host, "role": project.add_deploy_role()}
+    project.write("web/Dockerfile", ONE_STAGE)
+    project.deploy(host=hosts[first])
+    image = project.image()
+    prune(project.via)
+    project.write("web/notes.txt", "not in the image")
+    assert "built in" in project.deploy(host=hosts[second])
+    assert project.image() == image
 
 
 SHARED_STEP = pytest.mark.xfail(
