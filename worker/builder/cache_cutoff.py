@@ -26,7 +26,8 @@ def choose_cutoff(request: BuildRequest, sources: Sequence[ImageState], now: dt.
     if request.fresh:
         return format_timestamp(now)
     cutoffs = (source.config.get(_FIELD) for source in sources)
-    return max((cutoff for cutoff in cutoffs if isinstance(cutoff, str)), default="")
+    latest = max((cutoff for cutoff in cutoffs if isinstance(cutoff, str)), default="")
+    return min(latest, format_timestamp(now))  # or a wrong clock would turn the cache off for good
 
 
 def with_cutoff(state: ImageState, cutoff: str) -> ImageState:

@@ -22,6 +22,7 @@ RENEWED = with_cutoff(PLAIN, EARLIER)
     [
         ("shop_web", True, [RENEWED], format_timestamp(NOW)),
         ("shop_web", False, [RENEWED], EARLIER),
+        ("shop_web", False, [with_cutoff(PLAIN, "9999")], format_timestamp(NOW)),
         ("shop_web", False, [PLAIN], ""),
         ("shop_web", False, [], ""),
         ("shop_web", False, [ImageState(raw=b'{"shoal.cache-cutoff": 7}')], ""),
