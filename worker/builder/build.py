@@ -20,6 +20,7 @@ from worker.builder.build_request import BuildRequest, Take, normalize_context_n
 from worker.builder.build_state import BuildState
 from worker.builder.builtin_build_args import is_built_in_arg, parse_built_in_args
 from worker.builder.cache_cutoff import choose_cutoff
+from worker.builder.equivalent_image import find_equivalent
 from worker.builder.image_owner import trusted_sources, with_owner
 from worker.builder.image_state import (
     ImageState,
@@ -311,6 +312,7 @@ class _Stages:
         self._outputs = {p.stage.number: StageOutput(report, directory) for p in todo.stages}
         self._done = {number: asyncio.Event() for number in self._outputs}
         self._results: dict[int, StageResult] = {}
+        self._bases: dict[int, ImageState] = {}  # of each stage, or of the stage that it is from
         self._failed = -1
 
     async def build(self, sources: dict[str, ImageState]) -> ImageState:
@@ -332,15 +334,25 @@ class _Stages:
         finally:
             for output in self._outputs.values():
                 output.close()
-        state = self._results[self._plan.stages[-1].stage.number].state
+        last = self._plan.stages[-1].stage.number
+        state = self._results[last].state
         if state.is_empty:
             raise Invalid("No image was generated. Is your Dockerfile empty?")
-        platform = self._shared.request.platform
-        result = with_platform(state, manifest.parse_platform(platform)) if platform else state
-        result = with_owner(result, self._shared.request.user, sources)
+        result = self._final_image(state, self._bases[last], sources)
         if result.id != state.id:  # clients take the last id for the built image
             await self._report({"aux": {"ID": result.id}})
         return result
+
+    def _final_image(
+        self, state: ImageState, base: ImageState, sources: dict[str, ImageState]
+    ) -> ImageState:
+        request = self._shared.request
+        if request.platform:
+            state = with_platform(state, manifest.parse_platform(request.platform))
+        # --no-cache and SOURCE_DATE_EPOCH ask for this build's own layers and times.
+        is_exact = request.fresh or self._shared.built_in.created is not None
+        equivalent = find_equivalent(state, state if is_exact else base, sources)
+        return equivalent or with_owner(state, request.user)
 
     @property
     def declared(self) -> set[str]:
@@ -387,6 +399,8 @@ class _Stages:
         await output.write_text(f"{mark}{planned.stage.line.text}\n")
         result = partial(self._result, output)
         begin = await self._begin(planned, output)
+        parent = planned.parent
+        self._bases[number] = begin.state if parent is None else self._bases[parent]
         builder = StageBuilder(
             self._shared, planned, begin, result, output, first + 1 if first else 0
         )

@@ -249,6 +249,11 @@ def find_step_in_history(
     return line["created"], source.layers[len(ids) : end]
 
 
+def step_ids(state: ImageState) -> list[str]:
+    """Return the id of each step in an image's history."""
+    return [_step_of(line) for line in _history(state) if not line.get(_CONTINUED)]
+
+
 def _step_of(line: dict[str, Any]) -> str:
     """Return the id of the step that created this line of an image's history.
 

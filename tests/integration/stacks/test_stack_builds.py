@@ -290,23 +290,46 @@ def test_a_roles_layers_do_not_reach_another_stack(project: Project, stage: str)
 
 
 @pytest.mark.parametrize(("first", "second"), [("admin",) * 2, ("admin", "role"), ("role",) * 2])
-def test_a_build_without_a_cache_reuses_a_deployed_image_that_it_can_trust(
+def test_a_build_without_a_cache_takes_steps_from_a_deployed_image_that_it_can_trust(
     project: Project, first: str, second: str
 ) -> None:
     hosts = {"admin": project.via.host, "role": project.add_deploy_role()}
     project.write("web/Dockerfile", ONE_STAGE)
     project.deploy(host=hosts[first])
-    image = project.image()
+    image, program = project.image(), project.program()
     prune(project.via)
-    project.write("web/notes.txt", "not in the image")
-    assert "built in" in project.deploy(host=hosts[second])
-    assert project.image() == image
+    project.write("web/Dockerfile", f"{ONE_STAGE}ENV RELEASE=2\n")
+    project.deploy(host=hosts[second])
+    assert project.image() != image
+    assert project.program() == program
 
 
-SHARED_STEP = pytest.mark.xfail(
-    reason="platforms with equal layers share a cached step, which keeps only the last one's time",
-    raises=AssertionError,
-)
+@pytest.mark.parametrize("arguments", ["[]", "[SOURCE_DATE_EPOCH=1700000000]"])
+def test_a_file_that_is_not_copied_replaces_no_task_whoever_deploys(
+    project: Project, arguments: str
+) -> None:
+    role, admin = project.add_deploy_role(), project.via.host
+    build = f"build: {{context: web, args: {arguments}}}"
+    project.write("compose.yaml", COMPOSE.replace("build: web", build))
+    project.write("web/Dockerfile", ONE_STAGE if arguments == "[]" else WITHOUT_RUN)
+    project.deploy(host=role)
+    template = project.inspect()["Spec"]["TaskTemplate"]
+    for number, host in enumerate([admin, role, project.lab.machines[1].host, admin]):
+        project.write("web/notes.txt", str(number))
+        assert "built in" in project.deploy(host=host)
+        assert project.inspect()["Spec"]["TaskTemplate"] == template
+
+
+def test_a_rebuild_takes_a_new_base_image_that_has_the_same_steps(project: Project) -> None:
+    project.write("web/Dockerfile", f"FROM {project.name}-base AS base\nFROM base\nENV A=1\n")
+    project.write("web/Dockerfile.base", ONE_STAGE)
+    base = ["-f", "web/Dockerfile.base", "-t", f"{project.name}-base", "web"]
+    programs = []
+    for _ in range(2):
+        project.shoal("build", "--no-cache", *base)
+        project.deploy("--rebuild")
+        programs.append(project.program())
+    assert programs[0] != programs[1]
 
 
 @pytest.mark.parametrize(
@@ -314,7 +337,7 @@ SHARED_STEP = pytest.mark.xfail(
     [
         ("linux/s390x, linux/OWN", "$TARGETARCH"),
         ("linux/OWN, linux/s390x", "$TARGETARCH"),
-        pytest.param("linux/OWN, linux/s390x", "same", marks=SHARED_STEP),
+        ("linux/OWN, linux/s390x", "same"),
     ],
 )
 def test_a_rebuild_after_no_cache_gives_the_same_image(

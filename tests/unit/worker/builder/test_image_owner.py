@@ -9,7 +9,6 @@ from worker.builder.image_state import ImageState
 
 ADMIN = ""
 PLAIN = ImageState(raw=b'{"os":"linux"}')
-DIGEST = "sha256:" + "a" * 64
 
 
 @pytest.mark.parametrize(
@@ -23,24 +22,15 @@ DIGEST = "sha256:" + "a" * 64
     ],
 )
 def test_a_build_trusts_its_own_tenant_and_admins(owner, user, is_trusted):
-    image = with_owner(PLAIN, owner, {})
+    image = with_owner(PLAIN, owner)
     assert trusted_sources([image], user) == [image] * is_trusted
 
 
 @pytest.mark.parametrize("claim", [ADMIN, "previews", None, 7])
 def test_a_base_image_cannot_choose_the_owner(claim):
-    image = with_owner(ImageState(raw=json.dumps({"shoal.tenant": claim}).encode()), "ci", {})
+    image = with_owner(ImageState(raw=json.dumps({"shoal.tenant": claim}).encode()), "ci")
     assert [user for user in (ADMIN, "ci", "previews") if trusted_sources([image], user)] == ["ci"]
 
 
 def test_an_admins_image_keeps_its_id():
-    assert with_owner(PLAIN, ADMIN, {}).id == PLAIN.id
-
-
-def test_a_rebuild_of_a_shared_image_keeps_its_id():
-    assert with_owner(PLAIN, "ci", {f"shoal.invalid/shop_web@{DIGEST}": PLAIN}).id == PLAIN.id
-
-
-def test_a_copy_of_a_registrys_image_gets_its_owner():
-    image = with_owner(PLAIN, "ci", {f"registry.example.org/web@{DIGEST}": PLAIN})
-    assert trusted_sources([image], ADMIN) == []
+    assert with_owner(PLAIN, ADMIN).id == PLAIN.id
