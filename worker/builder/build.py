@@ -21,7 +21,7 @@ from worker.builder.build_state import BuildState
 from worker.builder.builtin_build_args import is_built_in_arg, parse_built_in_args
 from worker.builder.cache_cutoff import choose_cutoff
 from worker.builder.equivalent_image import find_equivalent
-from worker.builder.image_owner import trusted_sources, with_owner
+from worker.builder.image_owner import is_trusted, with_owner
 from worker.builder.image_state import (
     ImageState,
     load_from_store,
@@ -170,7 +170,7 @@ class Builder:
         return StepCache(
             self._images,
             self._clock,
-            trusted_sources(sources, request.user),
+            [source for source in sources if is_trusted(source, request.user)],
             request.fresh,
             created,
             tenant=request.user,
@@ -351,7 +351,13 @@ class _Stages:
             state = with_platform(state, manifest.parse_platform(request.platform))
         # --no-cache and SOURCE_DATE_EPOCH ask for this build's own layers and times.
         is_exact = request.fresh or self._shared.built_in.created is not None
-        equivalent = find_equivalent(state, state if is_exact else base, sources)
+        # Another tenant's image may stay where it runs, but must not reach a further service.
+        allowed = {
+            name: source
+            for name, source in sources.items()
+            if request.keep_deployed or is_trusted(source, request.user)
+        }
+        equivalent = find_equivalent(state, state if is_exact else base, allowed)
         return equivalent or with_owner(state, request.user)
 
     @property

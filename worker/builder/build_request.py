@@ -132,6 +132,7 @@ class BuildRequest(msgspec.Struct, frozen=True, kw_only=True):
     ask: Ask | None = None
     remote: str = ""
     service: str = ""  # the service of a stack for which the image is
+    keep_deployed: bool = False  # all services that get the result run the `cache_from` image
     kept_as: str = ""  # the client sends only changes to the context with this name
     kept_version: str = ""
     kept: KeptContext | None = None  # that context, once the node has applied the changes

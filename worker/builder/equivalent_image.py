@@ -19,8 +19,7 @@ def find_equivalent(
 ) -> ImageState | None:
     """Return a shared image that has the base image, the steps and the settings of `result`.
 
-    `sources` are the `--cache-from` images, by name. Their owner does not matter, because no step
-    runs on the image, and nothing of it gets into the cache.
+    `sources` are the `--cache-from` images, by name.
     """
     for name, source in sources.items():
         if (

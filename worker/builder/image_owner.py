@@ -2,11 +2,9 @@
 
 `stack deploy` uses the deployed image as `--cache-from`. An image's history can claim any step for
 any layer, so a tenant could put files into another's build, and from there into its cache and its
-other stacks. A tenant can share only what it has built, so its images have this record. The
-exception is a role for all stacks, which can run any image.
+other stacks. A tenant can share only what it has built, so its layers come with this record.
+The exception is a role for all stacks, which can run any image.
 """
-
-from collections.abc import Iterable
 
 import msgspec
 
@@ -15,9 +13,9 @@ from worker.builder.image_state import ImageState, encode_config
 OWNER_FIELD = "shoal.tenant"  # top-level key in the image config JSON; missing in an admin's build
 
 
-def trusted_sources(sources: Iterable[ImageState], tenant: str) -> list[ImageState]:
-    """Return the `--cache-from` images whose steps `tenant` may reuse. An admin is ""."""
-    return [source for source in sources if source.config.get(OWNER_FIELD, tenant) == tenant]
+def is_trusted(image: ImageState, tenant: str) -> bool:
+    """Whether `tenant` may reuse the layers of a `--cache-from` image. An admin is ""."""
+    return bool(image.config.get(OWNER_FIELD, tenant) == tenant)
 
 
 def with_owner(state: ImageState, tenant: str) -> ImageState:

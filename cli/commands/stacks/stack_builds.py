@@ -73,6 +73,12 @@ class _Group(NamedTuple):
     def title(self) -> str:
         return ", ".join(self.deployed)
 
+    @property
+    def runs_one_image(self) -> bool:
+        """Whether all these services are deployed, with the same digest."""
+        digests = {_image(spec).partition("@")[2] for spec in self.deployed.values()}
+        return len(digests) == 1 and "" not in digests
+
     def unchanged(self, name: str) -> list[Spec]:
         """Return the deployed specs whose images have these sources, that of `name` first."""
         specs = sorted(self.deployed.values(), key=lambda spec: spec.get("Name") != name)
@@ -262,6 +268,7 @@ def _build(client: Client, group: _Group, log: BuildLog) -> tuple[list[str], _So
                 "pull": build.pull or None,
                 "background": True,
                 "builtFor": group.specs[0]["Name"],
+                "keepDeployed": group.runs_one_image or None,
                 "session": session,
             }
             post = functools.partial(_post_build, client, query, log)

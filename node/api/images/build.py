@@ -96,6 +96,7 @@ def parse_build_request(request: web.Request) -> BuildRequest:
         arguments=params.json_param(request, "buildargs", dict[str, str | None]) or {},
         labels=params.json_param(request, "labels", dict[str, str]) or {},
         service=query.get("builtFor", ""),
+        keep_deployed=params.flag(request, "keepDeployed"),
         kept_as=query.get("keptAs", ""),
         kept_version=query.get("keptVersion", ""),
         target=query.get("target", ""),

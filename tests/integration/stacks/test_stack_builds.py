@@ -320,6 +320,19 @@ def test_a_file_that_is_not_copied_replaces_no_task_whoever_deploys(
         assert project.inspect()["Spec"]["TaskTemplate"] == template
 
 
+def test_an_admins_build_gives_a_roles_image_to_no_further_service(project: Project) -> None:
+    project.write("web/Dockerfile", ONE_STAGE)
+    project.deploy(host=project.add_deploy_role())
+    of_role = project.image().partition("@")[2]
+    project.write("compose.yaml", f"{COMPOSE}  worker: {{build: web, deploy: {{replicas: 0}}}}")
+    project.write("web/notes.txt", "not in the image")
+    project.deploy()
+    worker = project.via.api.get(f"/services/{project.name}_worker")
+    image = worker["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
+    assert image == project.image().replace("_web@", "_worker@")
+    assert not image.endswith(of_role)
+
+
 def test_a_rebuild_takes_a_new_base_image_that_has_the_same_steps(project: Project) -> None:
     project.write("web/Dockerfile", f"FROM {project.name}-base AS base\nFROM base\nENV A=1\n")
     project.write("web/Dockerfile.base", ONE_STAGE)

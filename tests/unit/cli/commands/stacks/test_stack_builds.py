@@ -120,6 +120,19 @@ def test_equal_builds_run_once_and_print_one_line(daemon: Daemon, capsys) -> Non
     assert capsys.readouterr().out.count("[1/1] RUN make\na\n") == 2
 
 
+def test_the_deployed_image_may_be_kept_only_if_all_services_run_it(daemon: Daemon) -> None:
+    def may_keep() -> bool:
+        daemon.deploy(again=True)
+        return bool(daemon.query["keepDeployed"])
+
+    assert not may_keep()
+    assert may_keep()
+    daemon.specs[0]["TaskTemplate"]["ContainerSpec"]["Image"] = f"shoal.invalid/a@sha256:{9:064}"
+    assert not may_keep()
+    daemon.write("compose.yaml", f"{USUAL}  new: {{build: .}}")
+    assert not may_keep()
+
+
 def test_services_keep_the_images_that_were_built_for_each_of_them(daemon: Daemon) -> None:
     daemon.deploy()
     first = daemon.specs[0]
