@@ -79,11 +79,20 @@ class _Group(NamedTuple):
         digests = {_image(spec).partition("@")[2] for spec in self.deployed.values()}
         return len(digests) == 1 and "" not in digests
 
-    def unchanged(self, name: str) -> list[Spec]:
-        """Return the deployed specs whose images have these sources, that of `name` first."""
-        specs = sorted(self.deployed.values(), key=lambda spec: spec.get("Name") != name)
-        built = filter(_label_of, specs)
+    def unchanged(self) -> list[Spec]:
+        """Return the deployed specs whose images need no build."""
+        if self.build.always_runs:
+            return []
+        built = filter(_label_of, self.deployed.values())
         return [one for one in built if _label_of(one) == self.sources_like(one).label(_image(one))]
+
+    def needs_build(self) -> bool:
+        """Whether a service lacks an image of these sources. All of them then get the result.
+
+        It does not get another service's image instead: a role can write any label on the
+        services that it may change, and would so choose the image of a privileged one.
+        """
+        return len(self.unchanged()) < len(self.deployed)
 
 
 def build_stack_images(
@@ -105,12 +114,12 @@ def build_stack_images(
     last_built = 0
     for index, group in enumerate(groups):
         with _changing_nothing(group.title):
-            images = {} if again or group.build.always_runs else _reused(client, group)
+            images = {} if again or group.needs_build() else _reused(client, group)
             text = "sources are unchanged"
             if not images:
                 began, last_built = time.monotonic(), index
                 with BuildLog(group.title, verbose=verbose and not quiet, quiet=quiet) as log:
-                    ids, sources = _build(client, group, log)
+                    ids, sources = _build(client, group, log, _cache_from(group, again=again))
                     log.set_status("copying the image to the managers")
                     shared = fetch_in_parallel(
                         group.deployed, functools.partial(_share_as, client, ids)
@@ -140,13 +149,14 @@ def reuse_unchanged_images(
     """
     unknown = set()
     for group in _groups(stack, builds, deployed):
+        needs_build = group.needs_build()
         for spec in group.specs:
             name = spec["Name"]
-            if not group.build.always_runs and (same := group.unchanged(name)):
-                reuse_deployed_image(spec, same[0])
-            elif before := group.deployed[name]:
-                # A build sets the label and the platforms again, so the plan must not drop them.
-                reuse_deployed_image(spec, before)
+            if not (before := group.deployed[name]):
+                continue
+            # A build sets the label and the platforms again, so the plan must not drop them.
+            reuse_deployed_image(spec, before)
+            if needs_build:
                 spec["TaskTemplate"]["ContainerSpec"]["Image"] = placeholder_image(name)
                 unknown.add(name)
     return unknown
@@ -189,20 +199,23 @@ def _groups(
 
 
 def _reused(client: Client, group: _Group) -> dict[str, tuple[Spec, _Sources]]:
-    """Return an up-to-date shared image and its sources for each service, or {} if there is none.
-
-    A service keeps its own image if it can, so that none of its tasks is replaced.
-    """
-    still_shared = functools.cache(lambda image: _still_shared(client, image))
+    """Return the deployed image and its sources for each service, or {} if an image is lost."""
     found = {}
-    for name in group.deployed:
-        for spec in group.unchanged(name):
-            if shared := still_shared(_image(spec)):
-                found[name] = shared, group.sources_like(spec)
-                break
-        else:
+    for name, spec in group.deployed.items():
+        if not (shared := _still_shared(client, _image(spec))):
             return {}
+        found[name] = shared, group.sources_like(spec)
     return found
+
+
+def _cache_from(group: _Group, *, again: bool) -> str | None:
+    """Return the deployed image from which a build may take steps.
+
+    After a failed release, only some services have the image of these sources. With that one, the
+    next attempt can have the same result.
+    """
+    specs = [*([] if again else group.unchanged()), *group.deployed.values()]
+    return next(filter(is_shared_image, map(_image, specs)), None)
 
 
 def _files_of(build: BuildConfig) -> object:
@@ -252,10 +265,11 @@ def _still_shared(client: Client, image: str) -> Spec | None:
     return ignore_not_found(lambda: push_to_managers(client, [image], None))
 
 
-def _build(client: Client, group: _Group, log: BuildLog) -> tuple[list[str], _Sources]:
+def _build(
+    client: Client, group: _Group, log: BuildLog, cache_from: str | None
+) -> tuple[list[str], _Sources]:
     """Return the id of the image for each platform, and the digest of the sources as sent."""
     build, ids = group.build, []
-    deployed = next(filter(is_shared_image, map(_image, group.deployed.values())), None)
     for platform in build.platforms or (None,):
         with _session(client, build) as session:
             query: dict[str, object] = {
@@ -263,7 +277,7 @@ def _build(client: Client, group: _Group, log: BuildLog) -> tuple[list[str], _So
                 "buildargs": build.arguments or None,
                 "target": build.target or None,
                 "platform": platform,
-                "cachefrom": json.dumps([deployed]) if deployed else None,
+                "cachefrom": json.dumps([cache_from]) if cache_from else None,
                 "nocache": build.no_cache or None,
                 "pull": build.pull or None,
                 "background": True,

@@ -320,17 +320,34 @@ def test_a_file_that_is_not_copied_replaces_no_task_whoever_deploys(
         assert project.inspect()["Spec"]["TaskTemplate"] == template
 
 
-def test_an_admins_build_gives_a_roles_image_to_no_further_service(project: Project) -> None:
+@pytest.mark.parametrize("changes_a_file", [True, False])
+def test_an_admins_deployment_gives_a_roles_image_to_no_further_service(
+    project: Project, changes_a_file: bool
+) -> None:
     project.write("web/Dockerfile", ONE_STAGE)
     project.deploy(host=project.add_deploy_role())
     of_role = project.image().partition("@")[2]
     project.write("compose.yaml", f"{COMPOSE}  worker: {{build: web, deploy: {{replicas: 0}}}}")
-    project.write("web/notes.txt", "not in the image")
+    if changes_a_file:
+        project.write("web/notes.txt", "not in the image")
     project.deploy()
     worker = project.via.api.get(f"/services/{project.name}_worker")
     image = worker["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
     assert image == project.image().replace("_web@", "_worker@")
     assert not image.endswith(of_role)
+
+
+@pytest.mark.parametrize("other", ["same cache", "role", "other manager"])
+def test_a_new_service_with_the_same_build_replaces_no_task(project: Project, other: str) -> None:
+    first = project.add_deploy_role() if other == "role" else project.via.host
+    second = project.lab.machines[1].host if other == "other manager" else first
+    project.write("web/Dockerfile", ONE_STAGE if other == "other manager" else DOCKERFILE)
+    project.deploy(host=first)
+    template = project.inspect()["Spec"]["TaskTemplate"]
+    project.write("compose.yaml", f"{COMPOSE}  worker: {{build: web, deploy: {{replicas: 0}}}}")
+    project.deploy(host=second)
+    assert project.inspect()["Spec"]["TaskTemplate"] == template
+    assert "sources are unchanged" in project.deploy(host=first)
 
 
 def test_a_rebuild_takes_a_new_base_image_that_has_the_same_steps(project: Project) -> None:

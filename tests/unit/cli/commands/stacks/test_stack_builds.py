@@ -112,11 +112,11 @@ def test_equal_builds_run_once_and_print_one_line(daemon: Daemon, capsys) -> Non
     [line] = capsys.readouterr().out.splitlines()
     assert line.startswith("s_migrate, s_web, s_worker: built in ")
     daemon.write("compose.yaml", f"{USUAL}  new: {{build: .}}\n  other: {{build: {{target: t}}}}")
-    assert daemon.deploy() == [1, 1, 1, 1, 2]
+    assert daemon.deploy() == [2, 2, 2, 2, 3]
     daemon.write("app.py", "changed")
-    assert daemon.deploy() == [3, 3, 3, 3, 4]
+    assert daemon.deploy() == [4, 4, 4, 4, 5]
     capsys.readouterr()
-    assert daemon.deploy(again=True, verbose=True) == [5, 5, 5, 5, 6]
+    assert daemon.deploy(again=True, verbose=True) == [6, 6, 6, 6, 7]
     assert capsys.readouterr().out.count("[1/1] RUN make\na\n") == 2
 
 
@@ -140,8 +140,22 @@ def test_services_keep_the_images_that_were_built_for_each_of_them(daemon: Daemo
     daemon.specs[0] = first
     assert daemon.deploy() == [1, 2, 2]
     daemon.lost = {image(first)}
-    assert daemon.deploy() == [2, 2, 2]
+    assert daemon.deploy() == [3, 3, 3]
     daemon.lost = set(map(image, daemon.specs))
+    assert daemon.deploy() == [4, 4, 4]
+
+
+def test_a_service_does_not_get_the_image_of_another_without_a_build(daemon: Daemon) -> None:
+    daemon.deploy()
+    rolled_back = daemon.specs[0]
+    daemon.write("app.py", "changed")
+    daemon.deploy()
+    daemon.specs[0] = rolled_back
+    newest = image(daemon.specs[1])
+    assert all(image(spec).endswith(":to-be-built") for spec in daemon.plan())
+    assert daemon.deploy() == [3, 3, 3]
+    assert daemon.query["cachefrom"] == f'["{newest}"]'
+    assert not daemon.query["keepDeployed"]
     assert daemon.deploy() == [3, 3, 3]
 
 
