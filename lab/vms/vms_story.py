@@ -1,6 +1,7 @@
 """The demonstration of `make vms`: an upgrade, the first day, the main scenario and reboots."""
 
 import contextlib
+import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
@@ -19,9 +20,11 @@ from lab.machine import Machine
 from lab.namespaces import LabError
 from lab.release import LAST
 from lab.scenario import PORT, REPLICAS, SERVICE, RunningLoad, Scenario, total
+from lab.vm.vm_image import PROJECT
 from lab.vms.first_day import FirstDay
 
 _HEARTBEAT_MAX_S = 60
+_JOURNALS = PROJECT / "build/vms-journals"
 
 
 class Packages(NamedTuple):
@@ -41,6 +44,12 @@ def run(cluster: Cluster, packages: Packages, *, only_upgrade: bool) -> int:
         story.install_and_upgrade()
         if not only_upgrade:
             story.use()
+    except Exception:
+        _save_journals(cluster)
+        raise
+    else:
+        if story.failed:
+            _save_journals(cluster)
     finally:
         cluster.down()
         click.echo("\nThe machines are gone.")
@@ -52,6 +61,21 @@ def run(cluster: Cluster, packages: Packages, *, only_upgrade: bool) -> int:
             f"\n{story.failed} requests failed, without those to machines that lost their power."
         )
     return 1 if story.failed else 0
+
+
+def _save_journals(cluster: Cluster) -> None:
+    shutil.rmtree(_JOURNALS, ignore_errors=True)
+    _JOURNALS.mkdir(parents=True)
+
+    def save(machine: Machine) -> None:
+        try:
+            text = machine.exec("journalctl", "--no-pager", "--output=short-iso", deadline_s=20)
+        except LabError as error:
+            text = f"The journal cannot be read: {error}\n"
+        (_JOURNALS / f"{machine.name}.log").write_text(text)
+
+    cluster.each(save)
+    click.echo(f"\nThe machines' journals are in {_JOURNALS}")
 
 
 def _pause_s() -> float:
