@@ -4,6 +4,7 @@ All calls block. Commands that need several responses at the same time use threa
 """
 
 import contextlib
+import functools
 import json
 import os
 import re
@@ -22,6 +23,7 @@ from cli.client.errors import (
     NoResponse,
     too_old,
 )
+from cli.client.leader_wait import retry_while_leaderless
 from common import reason_codes
 from common.reason_codes import Reason
 from common.release_versions import release_in_engine_version
@@ -69,6 +71,8 @@ class Client:
         self.tls = tls
         self._note: Callable[[str], object] | None = note
         self.was_stale = False  # whether a manager has answered without a leader
+        self._has_answered = False
+        self._waits_for_leader = False
         scheme, _, self._rest = host.partition("://")
         if scheme != "unix" and "," in self._rest.partition("/")[0]:
             raise CliError("each host of a list needs its scheme: write ssh://m1,ssh://m2")
@@ -88,6 +92,18 @@ class Client:
         """Let ssh log in while the command prepares its first request."""
         if self._shared_login is not None:
             self._shared_login.start()
+
+    @contextlib.contextmanager
+    def waiting_for_leader(self) -> Iterator[None]:
+        """Let `call` wait out elections. All requests in this context must be harmless to repeat.
+
+        A command's first request does not wait, so a cluster without a quorum is a quick error.
+        """
+        self._waits_for_leader = True
+        try:
+            yield
+        finally:
+            self._waits_for_leader = False
 
     def require_shoal_daemon(self) -> None:
         """Raise CliError if the user chose the address of another program, such as Docker.
@@ -138,9 +154,12 @@ class Client:
         With `patient`, wait for the response without a time limit. Raises the errors of `get`.
         """
         payload = None if body is None else _as_json(body)
-        response = self.open(
-            method, path, query=query, body=payload, headers=headers, patient=patient
+        send = functools.partial(
+            self.open, method, path, query=query, body=payload, headers=headers, patient=patient
         )
+        waits = self._waits_for_leader and self._has_answered
+        response = retry_while_leaderless(send) if waits else send()
+        self._has_answered = True
         data = response.read()
         if not data:
             return None

@@ -6,13 +6,12 @@ from typing import TypeVar
 
 from cli.client.client import Client
 from cli.client.errors import ApiError, MalformedResponse, NoResponse
+from cli.client.leader_wait import PAUSE_S, SILENCE_S
 from common.reason_codes import Reason
 
 T = TypeVar("T")
 
-SILENCE_S = 60.0  # give up if no manager can answer for this many seconds
-ELECTION_S = 10.0  # the same for the first request of a command
-PAUSE_S = 0.25
+ELECTION_S = 10.0  # replaces SILENCE_S for the first request of a command
 INTERRUPTIONS = (ApiError, NoResponse, MalformedResponse, TimeoutError, ConnectionError)
 
 

@@ -339,6 +339,12 @@ def _socket(address: Any) -> socket.socket:
     return connection
 
 
+def is_unanswered(error: ShoalError) -> bool:
+    """Whether a call has failed on its connection, and was not refused by the other end."""
+    is_transport = isinstance(error.__cause__, aiohttp.ClientError | OSError)
+    return is_transport and isinstance(error, Unavailable)
+
+
 def unreachable_error(address: str, error: Exception) -> ShoalError:
     """Return the error to show to users after a failed connection to `address`."""
     if isinstance(error, TimeoutError):

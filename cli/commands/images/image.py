@@ -392,7 +392,8 @@ def share(client: Client, reference: str) -> None:
     named = [tag for tag in tags if tag == parse(reference).familiar_name] or tags
     name = parse(named[0])
     path = f"{name.path.removeprefix('library/')}:{name.tag}"
-    click.echo(resolve_image.push_to_managers(client, [named[0]], path)["Image"])
+    with client.waiting_for_leader():
+        click.echo(resolve_image.push_to_managers(client, [named[0]], path)["Image"])
 
 
 def _credentials(reference: str) -> dict[str, str]:

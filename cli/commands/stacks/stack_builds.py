@@ -19,6 +19,7 @@ import click
 
 from cli.client.client import Client
 from cli.client.errors import ApiError, CliError, MalformedResponse, ignore_not_found
+from cli.client.leader_wait import retry_while_leaderless
 from cli.client.parallel_requests import fetch_in_parallel
 from cli.client.registry_auth import registry_config_header
 from cli.commands.images import build_context, digest_cache
@@ -269,31 +270,40 @@ def _build(
     client: Client, group: _Group, log: BuildLog, cache_from: str | None
 ) -> tuple[list[str], _Sources]:
     """Return the id of the image for each platform, and the digest of the sources as sent."""
-    build, ids = group.build, []
-    for platform in build.platforms or (None,):
-        with _session(client, build) as session:
-            query: dict[str, object] = {
-                "dockerfile": group.scan.files.dockerfile,
-                "buildargs": build.arguments or None,
-                "target": build.target or None,
-                "platform": platform,
-                "cachefrom": json.dumps([cache_from]) if cache_from else None,
-                "nocache": build.no_cache or None,
-                "pull": build.pull or None,
-                "background": True,
-                "builtFor": group.specs[0]["Name"],
-                "keepDeployed": group.runs_one_image or None,
-                "session": session,
-            }
-            post = functools.partial(_post_build, client, query, log)
-            if id := _build_changes(client, group, post):
-                sources = group.sources(_LISTED, group.scan.list_digest)
-            else:
-                context = group.scan.files.to_archive()
-                id = post(context.chunks)
-                sources = group.sources("", context.digest())
-            ids.append(id)
+    ids = []
+    for platform in group.build.platforms or (None,):
+        # A manager needs a leader to accept a client certificate. The context is a stream, which
+        # the client cannot send again by itself.
+        attempt = functools.partial(_build_platform, client, group, log, cache_from, platform)
+        id, sources = retry_while_leaderless(attempt)
+        ids.append(id)
     return ids, sources
+
+
+def _build_platform(
+    client: Client, group: _Group, log: BuildLog, cache_from: str | None, platform: str | None
+) -> tuple[str, _Sources]:
+    build = group.build
+    with _session(client, build) as session:
+        query: dict[str, object] = {
+            "dockerfile": group.scan.files.dockerfile,
+            "buildargs": build.arguments or None,
+            "target": build.target or None,
+            "platform": platform,
+            "cachefrom": json.dumps([cache_from]) if cache_from else None,
+            "nocache": build.no_cache or None,
+            "pull": build.pull or None,
+            "background": True,
+            "builtFor": group.specs[0]["Name"],
+            "keepDeployed": group.runs_one_image or None,
+            "session": session,
+        }
+        post = functools.partial(_post_build, client, query, log)
+        if id := _build_changes(client, group, post):
+            return id, group.sources(_LISTED, group.scan.list_digest)
+        context = group.scan.files.to_archive()
+        id = post(context.chunks)
+        return id, group.sources("", context.digest())
 
 
 def _build_changes(client: Client, group: _Group, post: Callable[..., str]) -> str:

@@ -138,31 +138,32 @@ def deploy(
     if output != "text":
         check_result_format(output)
         waiting = waiting._replace(as_json=True)
-    loaded = load_stack(
-        client,
-        ProjectOptions(**options),
-        is_plan=False,
-        quiet=waiting.is_quiet,
-        verbose=waiting.verbose,
-        recalls_keep_env=not accept_losses,
-    )
-    spec = loaded.stack.spec
-    deployed = loaded.checkout.deployed
-    if expires is not None:
-        loaded.request["Expires"] = _checked_lifetime(expires, deployed.release)
-    losses = preflight.check(client, loaded.request, may_wait=waiting.detach)
-    accepted = consent.confirm(
-        [*losses, *loaded.losses],
-        loaded.doubts,
-        is_accepted=accept_losses,
-        keeps_env=loaded.keeps_env,
-    )
-    if loaded.stack.builds:
-        _build(client, loaded, waiting, rebuild=rebuild, no_cache=no_cache)
-    if loaded.source is not None:
-        promotion.secure_shared_images(client, spec, loaded.source)
-        if message is None:  # the checkout may be of another commit than the images
-            message = f"from {loaded.source.title}"
+    with client.waiting_for_leader():
+        loaded = load_stack(
+            client,
+            ProjectOptions(**options),
+            is_plan=False,
+            quiet=waiting.is_quiet,
+            verbose=waiting.verbose,
+            recalls_keep_env=not accept_losses,
+        )
+        spec = loaded.stack.spec
+        deployed = loaded.checkout.deployed
+        if expires is not None:
+            loaded.request["Expires"] = _checked_lifetime(expires, deployed.release)
+        losses = preflight.check(client, loaded.request, may_wait=waiting.detach)
+        accepted = consent.confirm(
+            [*losses, *loaded.losses],
+            loaded.doubts,
+            is_accepted=accept_losses,
+            keeps_env=loaded.keeps_env,
+        )
+        if loaded.stack.builds:
+            _build(client, loaded, waiting, rebuild=rebuild, no_cache=no_cache)
+        if loaded.source is not None:
+            promotion.secure_shared_images(client, spec, loaded.source)
+    if loaded.source is not None and message is None:
+        message = f"from {loaded.source.title}"  # the checkout may be of another commit
     if with_registry_auth:
         spec["Credentials"] = _logins(loaded.stack.pulled)
     directory = loaded.checkout.project.root
@@ -236,22 +237,18 @@ def plan(client: Client, /, verbose: bool, as_json: bool, **options: Any) -> Non
     from cli.deploy import consent, preflight, stack_images
     from cli.output.views.stack_decisions import format_decisions
 
-    loaded = load_stack(
-        client, ProjectOptions(**options), is_plan=True, quiet=as_json, verbose=verbose
-    )
-    stack, unbuilt = loaded.stack, set[str]()
-    if stack.builds:
-        from cli.commands.stacks import stack_builds
+    with client.waiting_for_leader():
+        loaded = load_stack(
+            client, ProjectOptions(**options), is_plan=True, quiet=as_json, verbose=verbose
+        )
+        stack, unbuilt = loaded.stack, set[str]()
+        if stack.builds:
+            from cli.commands.stacks import stack_builds
 
-        deployed = loaded.checkout.deployed
-        unbuilt = stack_builds.reuse_unchanged_images(stack.spec, stack.builds, deployed.services)
-    try:
-        answer = _planned(client, loaded)
-    except ApiError as error:
-        # A role may have to prove that it can pull an image. A dry run stores no login.
-        if error.reason is not Reason.LOGIN_REQUIRED:
-            raise
-        stack.spec["Credentials"] = _logins(stack.pulled)
+            deployed = loaded.checkout.deployed
+            unbuilt = stack_builds.reuse_unchanged_images(
+                stack.spec, stack.builds, deployed.services
+            )
         answer = _planned(client, loaded)
     losses = [*consent.losses_in(answer), *loaded.losses]
     fmt.show_warnings({"Warnings": [doubt.text for doubt in loaded.doubts]})
@@ -274,6 +271,13 @@ def plan(client: Client, /, verbose: bool, as_json: bool, **options: Any) -> Non
 
 def _planned(client: Client, loaded: "LoadedStack") -> Any:
     path = f"/shoal/stacks/{loaded.stack.spec['Name']}/deployments"
+    try:
+        return client.post(path, loaded.request, dryRun=True)
+    except ApiError as error:
+        # A role may have to prove that it can pull an image. A dry run stores no login.
+        if error.reason is not Reason.LOGIN_REQUIRED:
+            raise
+    loaded.stack.spec["Credentials"] = _logins(loaded.stack.pulled)
     return client.post(path, loaded.request, dryRun=True)
 
 

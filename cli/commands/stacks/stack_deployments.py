@@ -182,7 +182,9 @@ def _is_service_change(part: StackObjectChange, action: str) -> bool:
 
 
 def _check_routed(client: Client, stack: str, timeout_s: float) -> None:
-    if ids := sorted({route["ServiceID"] for route in client.get("/shoal/routes", stack=stack)}):
+    with client.waiting_for_leader():
+        routes = client.get("/shoal/routes", stack=stack)
+    if ids := sorted({route["ServiceID"] for route in routes}):
         raise_unless_ready(
             client, wait_deployed(client, ids, timeout_s=timeout_s, quiet=True, rollback=True)
         )
@@ -373,18 +375,20 @@ def rollback(
         "Author": git_user_name(Path()),
         "After": output.last_deployment_number(earlier),
     }
-    if keep_env:
-        request |= _with_todays_variables(client, name, earlier, to or 0)
-    if not dry_run:
-        if earlier.get("ChecksLosses"):
+    with client.waiting_for_leader():
+        if keep_env:
+            request |= _with_todays_variables(client, name, earlier, to or 0)
+        if dry_run:
+            plan = client.post(path, request, dryRun=True)
+        elif earlier.get("ChecksLosses"):
             losses = consent.losses_in(client.post(path, request, dryRun=True, checkOnly=True))
             consent.confirm(losses, is_accepted=accept_losses)
             request |= consent.acceptance(losses)
+    if not dry_run:
         follow_deployment(client, name, output.start_deployment(client, path, request), waiting)
     elif waiting.as_json:
-        click.echo(json.dumps(client.post(path, request, dryRun=True)))
+        click.echo(json.dumps(plan))
     else:
-        plan = client.post(path, request, dryRun=True)
         show_object_changes(plan["Parts"], "Nothing differs", verbose=waiting.verbose)
         fmt.show_warnings(plan)
         show_plan(plan["Plan"], "table")

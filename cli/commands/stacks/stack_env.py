@@ -240,25 +240,26 @@ def _deploy(
 ) -> None:
     waiting = WaitOptions(**how)
     history = fetch_history(client, stack)
-    deployed, old = _read(client, stack, history)
-    if deployed.leftover is not None:
-        raise _needs_checkout(stack, "was removed")
-    if old.template is None:
-        raise _needs_checkout(stack, "was last deployed by an older or another client")
-    try:
-        new, warnings = _changed_inputs(stack, deployed.template, old, changes, file)
-        spec = variable_change.with_variables(
-            client, stack, deployed, new, named=changes.keys(), resolve_image=resolve_image
-        )
-    except Invalid as error:
-        raise CliError(str(error)) from error
-    if deployed.pending:
-        warnings.append(
-            f"deployment {last_deployment_number(history)} has not succeeded; this repeats it"
-        )
-    fmt.show_warnings({"Warnings": warnings})
-    request: dict[str, Any] = {"Stack": spec, "Prune": False}
-    losses = preflight.check(client, request, may_wait=waiting.detach)
+    with client.waiting_for_leader():
+        deployed, old = _read(client, stack, history)
+        if deployed.leftover is not None:
+            raise _needs_checkout(stack, "was removed")
+        if old.template is None:
+            raise _needs_checkout(stack, "was last deployed by an older or another client")
+        try:
+            new, warnings = _changed_inputs(stack, deployed.template, old, changes, file)
+            spec = variable_change.with_variables(
+                client, stack, deployed, new, named=changes.keys(), resolve_image=resolve_image
+            )
+        except Invalid as error:
+            raise CliError(str(error)) from error
+        if deployed.pending:
+            warnings.append(
+                f"deployment {last_deployment_number(history)} has not succeeded; this repeats it"
+            )
+        fmt.show_warnings({"Warnings": warnings})
+        request: dict[str, Any] = {"Stack": spec, "Prune": False}
+        losses = preflight.check(client, request, may_wait=waiting.detach)
     consent.confirm(losses, is_accepted=accept_losses)
     verb = "unset" if None in changes.values() else "set"
     request |= consent.acceptance(losses)

@@ -28,6 +28,7 @@ from common.log import rate_limited_logger
 from common.model.node import Node, NodeState, Role
 from common.model.service import Service
 from common.protocol.layer_peers import ImageOfferRequest, ImagePeer
+from common.reason_codes import Reason
 from common.waiting import at_most, wait_for_event
 from common.wire import rpc
 from manager.api.manager_status import list_managers
@@ -118,7 +119,7 @@ class ImageReplicator:
         voters = [one for one in manager.raft.status.members if not one.learner]
         majority = len(voters) // 2 + 1
         holders = [_hostname(manager, one.node_id) for one in voters if self._is_own(one.node_id)]
-        reasons = []
+        reasons, unanswered = [], []
 
         async def tell(node_id: str, address: str) -> None:
             asked, limit_s = (
@@ -131,6 +132,8 @@ class ImageReplicator:
                 )
             except ShoalError as error:
                 reasons.append(f"{_hostname(manager, node_id)}: {error}")
+                if rpc.is_unanswered(error):
+                    unanswered.append(node_id)
             else:
                 holders.append(_hostname(manager, node_id))
 
@@ -141,9 +144,12 @@ class ImageReplicator:
                 _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
             await cancel_and_wait(*waiting)  # these managers fetch it when a service names it
         if len(holders) < majority:
+            # The command waits for silent managers as it does for an election.
+            may_pass = len(holders) + len(unanswered) >= majority
             raise Unavailable(
                 f"only {len(holders)} of {len(voters)} managers have the image, and {majority} "
-                f"must: {'; '.join(sorted(reasons))}"
+                f"must: {'; '.join(sorted(reasons))}",
+                reason=Reason.NO_LEADER if may_pass else Reason.NONE,
             )
         return sorted(holders)
 

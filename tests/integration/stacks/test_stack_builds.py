@@ -1,6 +1,7 @@
 """Deploys stacks with `build:` on three managers and a worker, which reach no registry."""
 
 import contextlib
+import functools
 import hashlib
 import itertools
 import json
@@ -19,8 +20,10 @@ from lab import images
 from lab.api import patience, wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
+from node.api.cluster.leader_routing import READ_WAIT_S
 from tests.integration.machine_network import is_open
 from tests.integration.stacks.local_ssh import PROGRAM, SSH
+from tests.support.fakes.leaderless_proxy import refusing_each_request_once
 from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
@@ -411,6 +414,54 @@ def test_a_build_that_fails_or_is_cancelled_changes_nothing(project: Project) ->
     assert 0 < limits["CpuShares"] < 1024
     wait_until(lambda: not project.via.api.get("/containers/json", all=1), "the build ends", 60)
     assert [service["Spec"] for service in project.via.api.get("/services")] == [before]
+
+
+def test_a_deployment_waits_for_a_leader_after_its_build(project: Project) -> None:
+    others = project.lab.machines[1:3]
+    project.write("web/Dockerfile", f"{ONE_STAGE}RUN until [ -e /go ]; do sleep 0.1; done\n")
+
+    def last_step() -> list[str]:
+        containers = project.via.api.get("/containers/json")
+        return [one["Id"] for one in containers if "/go" in one["Command"]]
+
+    with project.start("stack", "deploy", "-d", project.name) as process:
+        try:
+            wait_until(lambda: bool(last_step()), "the last step runs", 60)
+            project.lab.each(Machine.freeze, others)
+            project.shoal("exec", "-d", *last_step(), "/bin/sh", "-c", ">/go")
+            wait_until(lambda: not last_step(), "the last step ends", 60)
+            with pytest.raises(subprocess.TimeoutExpired):
+                process.wait(2 * READ_WAIT_S)
+        except BaseException:
+            process.kill()
+            raise
+        finally:
+            project.lab.each(Machine.thaw, others)
+        output = process.communicate()[0]
+    assert process.returncode == 0, output
+    assert project.program().startswith(f"{project.name}-1 ")
+    project.lab.wait_ready(4)
+
+
+def test_a_leader_may_be_missing_at_any_request_of_a_deployment(project: Project) -> None:
+    project.write("compose.yaml", f"{COMPOSE}    environment: {{WORD: $WORD}}\n")
+    project.write(".env", "WORD=first\n")
+
+    def word() -> list[str]:
+        return project.inspect()["Spec"]["TaskTemplate"]["ContainerSpec"]["Env"]
+
+    with refusing_each_request_once(project.via.host) as proxy:
+        shoal = functools.partial(project.shoal, "stack", host=proxy.host)
+        assert "built in" in shoal("deploy", project.name)
+        assert "Nothing differs" in shoal("plan", project.name)
+        assert "sources are unchanged" in shoal("deploy", project.name)
+        shoal("env", "set", project.name, "WORD=second")
+        assert word() == ["WORD=second"]
+        shoal("rollback", "--to=1", project.name)
+        assert word() == ["WORD=first"]
+    assert {"/build", "/shoal/images/share"} <= proxy.refused_paths
+    history = project.via.api.get(f"/shoal/stacks/{project.name}/deployments")["Deployments"]
+    assert [one["State"] for one in history] == ["succeeded"] * 3
 
 
 def test_a_deployment_needs_room_on_a_majority_of_managers(project: Project) -> None:

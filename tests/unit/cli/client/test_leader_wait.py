@@ -1,0 +1,78 @@
+"""Tests which refusals a command waits out, and for how long."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from cli.client import leader_wait
+from cli.client.client import Client
+from cli.client.errors import ApiError, CliError, NoResponse
+from common.reason_codes import Reason
+
+NO_LEADER = ApiError(503, "no leader", Reason.NO_LEADER)
+
+
+class Daemon(Client):
+    """Raises `error` until the time `back_s` of its own clock."""
+
+    now_s = back_s = 0.0
+    error: CliError = NO_LEADER
+
+    def monotonic(self):
+        return self.now_s
+
+    def sleep(self, seconds):
+        self.now_s += seconds
+
+    def open(self, *_, **__):
+        if self.now_s < self.back_s:
+            raise self.error
+        return SimpleNamespace(read=lambda: b"answer", headers={})
+
+    def fail_over(self):
+        pytest.fail("another manager does not have the built images")
+
+
+@pytest.fixture
+def daemon(monkeypatch):
+    monkeypatch.setattr(leader_wait, "time", made := Daemon("unix:///none"))
+    return made
+
+
+def test_a_request_waits_a_minute_for_a_leader(daemon):
+    with daemon.waiting_for_leader():
+        daemon.get("/first")
+        daemon.now_s, daemon.back_s = 1000, 1059  # after a long build
+        assert daemon.post("/second") == "answer"
+        daemon.now_s, daemon.back_s = 2000, 2062
+        with pytest.raises(ApiError, match="no leader"):
+            daemon.post("/third")
+
+
+def test_the_first_request_does_not_wait(daemon):
+    daemon.back_s = 1
+    with daemon.waiting_for_leader(), pytest.raises(ApiError):
+        daemon.get("/first")
+
+
+def test_a_request_outside_the_context_is_not_repeated(daemon):
+    with daemon.waiting_for_leader():
+        daemon.get("/first")
+    daemon.back_s = 1
+    with pytest.raises(ApiError):
+        daemon.post("/services/create")
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        ApiError(503, "cannot look up leaderboard:1", Reason.OTHER),
+        ApiError(404, "no such image"),
+        NoResponse("connection closed"),
+    ],
+)
+def test_other_errors_come_at_once(daemon, error):
+    daemon.get("/first")
+    daemon.error, daemon.back_s = error, 1
+    with daemon.waiting_for_leader(), pytest.raises(type(error)):
+        daemon.get("/second")
