@@ -87,14 +87,6 @@ class _Group(NamedTuple):
         built = filter(_label_of, self.deployed.values())
         return [one for one in built if _label_of(one) == self.sources_like(one).label(_image(one))]
 
-    def needs_build(self) -> bool:
-        """Whether a service lacks an image of these sources. All of them then get the result.
-
-        It does not get another service's image instead: a role can write any label on the
-        services that it may change, and would so choose the image of a privileged one.
-        """
-        return len(self.unchanged()) < len(self.deployed)
-
 
 def build_stack_images(
     client: Client,
@@ -115,7 +107,7 @@ def build_stack_images(
     last_built = 0
     for index, group in enumerate(groups):
         with _changing_nothing(group.title):
-            images = {} if again or group.needs_build() else _reused(client, group)
+            images = {} if again else _reused(client, group)
             text = "sources are unchanged"
             if not images:
                 began, last_built = time.monotonic(), index
@@ -142,7 +134,7 @@ def build_stack_images(
 
 
 def reuse_unchanged_images(
-    stack: Spec, builds: Mapping[str, BuildConfig], deployed: Mapping[str, Spec]
+    client: Client, stack: Spec, builds: Mapping[str, BuildConfig], deployed: Mapping[str, Spec]
 ) -> set[str]:
     """Give the services whose sources are unchanged their deployed image. Raises CliError.
 
@@ -150,14 +142,14 @@ def reuse_unchanged_images(
     """
     unknown = set()
     for group in _groups(stack, builds, deployed):
-        needs_build = group.needs_build()
+        reusable = _reusable(client, group)
         for spec in group.specs:
             name = spec["Name"]
-            if not (before := group.deployed[name]):
-                continue
-            # A build sets the label and the platforms again, so the plan must not drop them.
-            reuse_deployed_image(spec, before)
-            if needs_build:
+            if reusable:
+                reuse_deployed_image(spec, reusable[name])
+            elif before := group.deployed[name]:
+                # A build sets the label and the platforms again, so the plan must not drop them.
+                reuse_deployed_image(spec, before)
                 spec["TaskTemplate"]["ContainerSpec"]["Image"] = placeholder_image(name)
                 unknown.add(name)
     return unknown
@@ -199,10 +191,25 @@ def _groups(
     return found
 
 
+def _reusable(client: Client, group: _Group) -> dict[str, Spec]:
+    """Return for each service the deployed spec whose image it can run, or {} to build them all.
+
+    An admin's deployment gives no service the image of another: a role can write any label on the
+    services that it may change, and would so choose the image of a privileged one. A role's own
+    deployment cannot change such a service.
+    """
+    own = {spec["Name"]: spec for spec in group.unchanged()}
+    if not own or len(own) == len(group.deployed):
+        return own
+    if client.get("/shoal/whoami")["Role"] == "admin":
+        return {}
+    return dict.fromkeys(group.deployed, next(iter(own.values()))) | own
+
+
 def _reused(client: Client, group: _Group) -> dict[str, tuple[Spec, _Sources]]:
-    """Return the deployed image and its sources for each service, or {} if an image is lost."""
+    """Return the deployed image and its sources for each service, or {} to build them all."""
     found = {}
-    for name, spec in group.deployed.items():
+    for name, spec in _reusable(client, group).items():
         if not (shared := _still_shared(client, _image(spec))):
             return {}
         found[name] = shared, group.sources_like(spec)
@@ -210,7 +217,7 @@ def _reused(client: Client, group: _Group) -> dict[str, tuple[Spec, _Sources]]:
 
 
 def _cache_from(group: _Group, *, again: bool) -> str | None:
-    """Return the deployed image from which a build may take steps.
+    """Return the deployed image to use as --cache-from.
 
     After a failed release, only some services have the image of these sources. With that one, the
     next attempt can have the same result.

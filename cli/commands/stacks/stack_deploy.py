@@ -247,7 +247,7 @@ def plan(client: Client, /, verbose: bool, as_json: bool, **options: Any) -> Non
 
             deployed = loaded.checkout.deployed
             unbuilt = stack_builds.reuse_unchanged_images(
-                stack.spec, stack.builds, deployed.services
+                client, stack.spec, stack.builds, deployed.services
             )
         answer = _planned(client, loaded)
     losses = [*consent.losses_in(answer), *loaded.losses]

@@ -353,6 +353,19 @@ def test_a_new_service_with_the_same_build_replaces_no_task(project: Project, ot
     assert "sources are unchanged" in project.deploy(host=first)
 
 
+def test_a_role_adds_a_service_with_the_build_of_a_privileged_one(project: Project) -> None:
+    privileged = f"{COMPOSE}    cap_add: [SYS_ADMIN]\n"
+    project.write("compose.yaml", privileged)
+    project.deploy()
+    template = project.inspect()["Spec"]["TaskTemplate"]
+    role = project.add_deploy_role()
+    project.write("compose.yaml", f"{privileged}  worker: {{build: web, deploy: {{replicas: 0}}}}")
+    assert "sources are unchanged" in project.deploy(host=role)
+    project.write("web/source.txt", "changed\n")
+    assert "admin" in project.deploy(host=role, code=1)
+    assert project.inspect()["Spec"]["TaskTemplate"] == template
+
+
 def test_a_rebuild_takes_a_new_base_image_that_has_the_same_steps(project: Project) -> None:
     project.write("web/Dockerfile", f"FROM {project.name}-base AS base\nFROM base\nENV A=1\n")
     project.write("web/Dockerfile.base", ONE_STAGE)

@@ -29,6 +29,7 @@ class Daemon:
         self.directory = directory
         self.specs: list[dict[str, Any]] = []
         self.builds = 0
+        self.role = "admin"
         self.lost: set[str] = set()
         self.output: list[dict[str, Any]] = [{"stream": "Step 1/1 : RUN make\n"}, {"stream": "a\n"}]
         self.write("Dockerfile", "FROM scratch")
@@ -51,7 +52,7 @@ class Daemon:
         yield {"stream": f"Successfully built {0:012}\n"}
 
     def get(self, *_: str, **__: str) -> Any:
-        return {"Version": "", "Fingerprints": []}
+        return {"Version": "", "Fingerprints": [], "Role": self.role}
 
     def call(self, *_: str, query: dict[str, Any], patient: bool) -> Any:
         [image], name = query["image"], query["name"]
@@ -77,7 +78,7 @@ class Daemon:
 
     def plan(self) -> list[dict[str, Any]]:
         _, spec, builds = self.read()
-        stack_builds.reuse_unchanged_images(spec, builds, self.deployed())
+        stack_builds.reuse_unchanged_images(self, spec, builds, self.deployed())
         return spec["Services"]
 
 
@@ -145,7 +146,20 @@ def test_services_keep_the_images_that_were_built_for_each_of_them(daemon: Daemo
     assert daemon.deploy() == [4, 4, 4]
 
 
-def test_a_service_does_not_get_the_image_of_another_without_a_build(daemon: Daemon) -> None:
+def test_a_role_builds_nothing_while_one_service_has_the_image(daemon: Daemon) -> None:
+    daemon.role = "deploy"
+    daemon.deploy()
+    rolled_back = daemon.specs[0]
+    daemon.write("app.py", "changed")
+    assert daemon.deploy() == [2, 2, 2]
+    daemon.specs[0] = rolled_back
+    daemon.write("compose.yaml", f"{USUAL}  new: {{build: .}}")
+    planned = list(map(image, daemon.plan()))
+    assert daemon.deploy() == [2, 2, 2, 2]
+    assert list(map(image, daemon.specs)) == planned
+
+
+def test_an_admin_gives_no_service_the_image_of_another_without_a_build(daemon: Daemon) -> None:
     daemon.deploy()
     rolled_back = daemon.specs[0]
     daemon.write("app.py", "changed")
