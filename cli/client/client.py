@@ -72,7 +72,7 @@ class Client:
         self._note: Callable[[str], object] | None = note
         self.was_stale = False  # whether a manager has answered without a leader
         self._has_answered = False
-        self._waits_for_leader = False
+        self._before_retry: Callable[[], None] | None = None  # None: no request is repeated
         scheme, _, self._rest = host.partition("://")
         if scheme != "unix" and "," in self._rest.partition("/")[0]:
             raise CliError("each host of a list needs its scheme: write ssh://m1,ssh://m2")
@@ -94,16 +94,17 @@ class Client:
             self._shared_login.start()
 
     @contextlib.contextmanager
-    def waiting_for_leader(self) -> Iterator[None]:
+    def waiting_for_leader(self, *, same_manager: bool = False) -> Iterator[None]:
         """Let `call` wait out elections. All requests in this context must be harmless to repeat.
 
         A command's first request does not wait, so a cluster without a quorum is a quick error.
+        `same_manager` is for requests about a manager's own images, which another one would lack.
         """
-        self._waits_for_leader = True
+        self._before_retry = (lambda: None) if same_manager else self.fail_over
         try:
             yield
         finally:
-            self._waits_for_leader = False
+            self._before_retry = None
 
     def require_shoal_daemon(self) -> None:
         """Raise CliError if the user chose the address of another program, such as Docker.
@@ -157,8 +158,10 @@ class Client:
         send = functools.partial(
             self.open, method, path, query=query, body=payload, headers=headers, patient=patient
         )
-        waits = self._waits_for_leader and self._has_answered
-        response = retry_while_leaderless(send) if waits else send()
+        if self._before_retry is not None and self._has_answered:
+            response = retry_while_leaderless(send, self._before_retry)
+        else:
+            response = send()
         self._has_answered = True
         data = response.read()
         if not data:

@@ -46,6 +46,11 @@ class ApiError(CliError):
         )
 
     @property
+    def is_leaderless(self) -> bool:
+        """Whether too few managers have answered, which says nothing about the request."""
+        return self.reason is Reason.NO_LEADER
+
+    @property
     def is_not_found(self) -> bool:
         """Whether an object is missing. A route that the daemon lacks has the same status."""
         return self.status == 404 and self.reason is not Reason.UNKNOWN_ROUTE

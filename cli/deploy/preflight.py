@@ -18,8 +18,8 @@ def check(client: Client, request: dict[str, Any], *, may_wait: bool) -> list[Lo
     try:
         answer = _request_dry_run(client, request)
     except ApiError as error:
-        # The deployment itself waits for a leader, and may bring the login that a role lacks.
-        if error.status in (403, 503):
+        # The deployment waits for a starting manager, and may bring the login that a role lacks.
+        if error.status in (403, 503) and not error.is_leaderless:
             return []
         raise
     if may_wait and not answer.get("IsRefused"):
@@ -42,7 +42,9 @@ def fetch_losses(client: Client, request: dict[str, Any]) -> list[Loss]:
     """Return the losses of a request without printing anything; none if it is refused."""
     try:
         return losses_in(_request_dry_run(client, request))
-    except ApiError:
+    except ApiError as error:
+        if error.is_leaderless:
+            raise
         return []
 
 

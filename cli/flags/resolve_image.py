@@ -69,6 +69,8 @@ def resolve_digest(client: Client, image: str) -> Pinned | CliError:
             "GET", f"/distribution/{image}/json", headers=registry_auth_header(image)
         )
     except CliError as error:
+        if isinstance(error, ApiError) and error.is_leaderless:
+            raise  # the registry was not asked
         return error
     digest = found["Descriptor"]["digest"]
     platforms = [_platform(each) for each in found.get("Platforms") or ()]

@@ -392,7 +392,7 @@ def share(client: Client, reference: str) -> None:
     named = [tag for tag in tags if tag == parse(reference).familiar_name] or tags
     name = parse(named[0])
     path = f"{name.path.removeprefix('library/')}:{name.tag}"
-    with client.waiting_for_leader():
+    with client.waiting_for_leader(same_manager=True):
         click.echo(resolve_image.push_to_managers(client, [named[0]], path)["Image"])
 
 

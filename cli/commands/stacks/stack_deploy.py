@@ -158,6 +158,7 @@ def deploy(
             is_accepted=accept_losses,
             keeps_env=loaded.keeps_env,
         )
+    with client.waiting_for_leader(same_manager=True):
         if loaded.stack.builds:
             _build(client, loaded, waiting, rebuild=rebuild, no_cache=no_cache)
         if loaded.source is not None:

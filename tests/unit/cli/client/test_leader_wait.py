@@ -7,6 +7,8 @@ import pytest
 from cli.client import leader_wait
 from cli.client.client import Client
 from cli.client.errors import ApiError, CliError, NoResponse
+from cli.deploy import preflight
+from cli.flags.resolve_image import resolve_digest
 from common.reason_codes import Reason
 
 NO_LEADER = ApiError(503, "no leader", Reason.NO_LEADER)
@@ -30,7 +32,7 @@ class Daemon(Client):
         return SimpleNamespace(read=lambda: b"answer", headers={})
 
     def fail_over(self):
-        pytest.fail("another manager does not have the built images")
+        self.host = "unix:///other"
 
 
 @pytest.fixture
@@ -47,6 +49,29 @@ def test_a_request_waits_a_minute_for_a_leader(daemon):
         daemon.now_s, daemon.back_s = 2000, 2062
         with pytest.raises(ApiError, match="no leader"):
             daemon.post("/third")
+
+
+@pytest.mark.parametrize(("same", "host"), [(True, "unix:///none"), (False, "unix:///other")])
+def test_only_requests_about_images_stay_on_their_manager(daemon, same, host):
+    daemon.get("/first")
+    daemon.back_s = 1
+    with daemon.waiting_for_leader(same_manager=same):
+        daemon.get("/second")
+    assert daemon.host == host
+
+
+@pytest.mark.parametrize(
+    "check",
+    [
+        lambda client: preflight.check(client, {"Stack": {"Name": "shop"}}, may_wait=False),
+        lambda client: preflight.fetch_losses(client, {"Stack": {"Name": "shop"}}),
+        lambda client: resolve_digest(client, "registry.test/web:1"),
+    ],
+)
+def test_no_check_is_passed_over_for_lack_of_a_leader(daemon, check):
+    daemon.back_s = 1
+    with pytest.raises(ApiError, match="no leader"):
+        check(daemon)
 
 
 def test_the_first_request_does_not_wait(daemon):

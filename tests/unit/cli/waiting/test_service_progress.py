@@ -1,5 +1,6 @@
 """Tests how commands wait for the leader's verdict."""
 
+import contextlib
 import io
 import json
 
@@ -28,6 +29,7 @@ class Daemon:
     """Gives one of `answers` to each request for a stream: its objects, or an error."""
 
     host = "ssh://m1"
+    waiting_for_leader = contextlib.nullcontext
 
     def fail_over(self):
         pass
