@@ -14,6 +14,7 @@ OTHER_TESTS := tests/kernel tests/sim tests/unit
 MAIN_TESTS := tests/integration/test_main_job.py
 LAB_TESTS := tests/released tests/integration tests/compat $(addprefix --ignore=,$(MAIN_TESTS))
 UPGRADE_TESTS := tests/upgrade/test_documented_order.py
+LATER_UNIT_TESTS := slow or sweep or extra_programs
 PYTEST := $(BIN)/pytest -q -rsfE --durations=15
 
 # Keep compiled modules, even if the environment says otherwise. The tests start hundreds of daemons and
@@ -64,12 +65,12 @@ packages: ## install the Debian packages that the tests need (root)
 # real ones, so on an overloaded computer they would lose their leader, or take each other for lost. Work without timers
 # gets the CPU time that they leave.
 .PHONY: test
-test: ## lint, unit tests, and the main job on a lab; says what cannot run here (root)
+test: ## lint, quick unit tests, and the main job on a lab; says what cannot run here (root)
 	@./tests/support/install/packages.sh test
 	@$(MAKE) --jobs --keep-going lint-when-idle main-and-unit-tests
 
 .PHONY: test-rest
-test-rest: ## the other tests that CI runs: simulations, the kernel, containers, clusters, Docker's clients and an upgrade (root)
+test-rest: ## the other tests that CI runs: slow unit tests, simulations, the kernel, containers, clusters, Docker's clients and an upgrade (root)
 	@./tests/support/install/packages.sh test
 	@$(MAKE) --jobs=1 --keep-going sim-and-real-time-tests upgrade-in-order
 
@@ -104,7 +105,7 @@ compile-unit-tests: setup
 	@./tests/support/when_idle.sh $(BIN)/pytest --collect-only -p no:cacheprovider tests/unit >/dev/null || true
 
 unit-tests: setup
-	$(PYTEST) -n auto --dist worksteal -m 'not extra_programs and not sweep' tests/unit
+	$(PYTEST) -n auto --dist worksteal -m 'not ($(LATER_UNIT_TESTS))' tests/unit
 
 main-tests: setup
 	$(PYTEST) -m 'not extra_programs' $(MAIN_TESTS)
@@ -134,7 +135,7 @@ program-tests:
 	$(PYTEST) -m extra_programs $(MAIN_TESTS)
 
 sweep-tests: setup
-	$(PYTEST) -n auto --dist worksteal -m 'sweep or extra_programs' tests/unit
+	$(PYTEST) -n auto --dist worksteal -m '$(LATER_UNIT_TESTS)' tests/unit
 
 # A lab keeps about one core busy. The files start in the order of tests/integration/conftest.py, the longest first. In
 # the order of xdist, one worker would still be busy long after the others.

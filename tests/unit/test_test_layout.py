@@ -6,6 +6,7 @@ from collections import Counter
 from tests.integration.conftest import LONG, SHARE_TMP_PATH, SHORT
 from tests.support.paths import DATA, ROOT
 from tests.support.product_source import PACKAGES
+from tests.unit.conftest import SLOW
 from tests.unit.import_graph import import_statements, sources
 
 FILES_MAX = 40
@@ -40,6 +41,10 @@ def test_the_directories_of_unit_tests_exist_in_the_product() -> None:
         for path in sources(f"tests/unit/{package}")
     }
     assert [path for path in directories if not any((ROOT / path).glob("*.py"))] == []
+
+
+def test_the_list_of_slow_unit_tests_names_existing_files() -> None:
+    assert [path for path in SLOW if not path.is_file()] == []
 
 
 def test_the_lists_of_lab_tests_name_existing_files() -> None:
