@@ -43,6 +43,9 @@ class SshUrl(NamedTuple):
         limits = ["-o", f"ConnectTimeout={_CONNECT_S}", "-o", f"ServerAliveInterval={_ALIVE_S}"]
         return ["ssh", *limits, "-T", *self.login_arguments(), remote]
 
+    def first_input(self) -> bytes:
+        return b""
+
     def login_arguments(self) -> list[str]:
         """Return the arguments of ssh for the user, the port and the machine."""
         user = ["-l", self.user] if self.user else []
@@ -77,6 +80,9 @@ class SshTarget(Protocol):
 
     def command(self) -> list[str]: ...
 
+    def first_input(self) -> bytes:
+        """Return what the command reads before it connects, such as a password for sudo."""
+
 
 class SshConnection(Connection):
     """An HTTP connection through the standard input and output of `ssh`."""
@@ -104,7 +110,7 @@ class SharedSshSession:
     ssh ends when its input does, so it ends with this process, however that ends.
     """
 
-    def __init__(self, destination: SshUrl) -> None:
+    def __init__(self, destination: SshTarget) -> None:
         self._destination = destination
         self._lock = threading.Lock()
         self._link: _Link | None = None
@@ -136,7 +142,7 @@ class SharedSshSession:
 class _Link:
     """An `ssh` that carries many connections."""
 
-    def __init__(self, destination: SshUrl) -> None:
+    def __init__(self, destination: SshTarget) -> None:
         self._host = destination.host
         self._sock, self._process = _run(destination)
         self._is_silent = False
@@ -231,6 +237,7 @@ def _run(destination: SshTarget) -> tuple[socket.socket, "_Process"]:
     ours, theirs = socket.socketpair()
     with theirs:
         try:
+            ours.sendall(destination.first_input())
             return ours, _Process(destination.command(), theirs.fileno())
         except OSError as error:
             ours.close()

@@ -1,6 +1,7 @@
 """Runs commands as root on a machine, and talks to its daemon, over one connection of `ssh`."""
 
 import contextlib
+import functools
 import re
 import shlex
 import socket
@@ -9,10 +10,9 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from cli.client.client import TIMEOUT_S, Client
-from cli.client.connection import Connection
+from cli.client.client import Client
 from cli.client.errors import CliError
-from cli.client.ssh import SshConnection, SshUrl
+from cli.client.ssh import SharedSshSession, SshUrl
 
 _LOGIN_S = 600.0  # the user may have to confirm a key, or to type a password
 _IDLE_S = 900  # an unused connection ends by itself after this time, as after `kill -9`
@@ -71,10 +71,13 @@ class SshSession:
         """Return the ssh command whose standard input and output are connected to the daemon."""
         return self._as_root("exec shoal system dial-stdio")
 
-    @property
+    def first_input(self) -> bytes:
+        return self._password
+
+    @functools.cached_property
     def daemon_client(self) -> Client:
         """A client of the machine's daemon. Tokens in its requests are in no command line."""
-        return _Daemon(self, self._password)
+        return _Daemon(self)
 
     def remote_ip(self) -> str:
         """Return the IPv4 address to which ssh connects, or "" if this computer does not know."""
@@ -156,26 +159,9 @@ def login_error_hint(name: str, said: str) -> str:
     return ""
 
 
-class _Connection(SshConnection):
-    password = b""
-
-    def connect(self) -> socket.socket:
-        sock = super().connect()
-        try:
-            sock.sendall(self.password)
-        except OSError:
-            sock.close()
-            raise
-        return sock
-
-
 class _Daemon(Client):
-    def __init__(self, login: SshSession, password: bytes) -> None:
-        super().__init__(f"ssh://{login.name}")
-        self._login = login
-        self._password = password
+    """Shares one `dial-stdio`. To start one for each poll would slow down what is waited for."""
 
-    def connection(self, timeout_s: float | None = TIMEOUT_S) -> Connection:
-        connection = _Connection(self._login, timeout_s)
-        connection.password = self._password
-        return connection
+    def __init__(self, login: SshSession) -> None:
+        super().__init__(f"ssh://{login.name}")
+        self._shared_login = SharedSshSession(login)

@@ -27,7 +27,7 @@ from common.version import VERSION
 
 T = TypeVar("T")
 
-_PAUSE_S = 1.0  # each request over ssh starts a program on the machine
+_PAUSE_S = 1.0
 _RESTART_S = 20.0  # for a restart and an election that an interrupted run has caused
 _NO_ANSWER = (CliError, OSError, MalformedResponse)
 _RESTART = "timeout 600 systemctl restart shoald"
