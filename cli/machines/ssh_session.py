@@ -10,7 +10,8 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from cli.client.client import Client
+from cli.client.client import TIMEOUT_S, Client
+from cli.client.connection import Connection
 from cli.client.errors import CliError
 from cli.client.ssh import SharedSshSession, SshUrl
 
@@ -105,14 +106,17 @@ class SshSession:
             with contextlib.suppress(CliError):
                 self._run(end, b"", 10)
 
+    def require_open(self) -> None:
+        if self._is_closed:
+            raise CliError(f"{self.name}: the connection is closed")
+
     def _as_root(self, script: str, *arguments: str) -> list[str]:
         # Always sh: for another program, sudo may want no password, and would pass it on as input.
         script = f"export LC_ALL=C PATH=$PATH:/usr/sbin:/sbin; {script}"
         return self._ssh(shlex.join([*self._sudo, "sh", "-c", script, "sh", *arguments]))
 
     def _ssh(self, remote: str, *, may_ask: bool = False) -> list[str]:
-        if self._is_closed:
-            raise CliError(f"{self.name}: the connection is closed")
+        self.require_open()
         options = ["ConnectTimeout=30", "ServerAliveInterval=15", f"ControlPath={self._control}"]
         options += ["RemoteCommand=none", "ClearAllForwardings=yes"]
         if may_ask:
@@ -165,3 +169,8 @@ class _Daemon(Client):
     def __init__(self, login: SshSession) -> None:
         super().__init__(f"ssh://{login.name}")
         self._shared_login = SharedSshSession(login)
+        self._login = login
+
+    def connection(self, timeout_s: float | None = TIMEOUT_S) -> Connection:
+        self._login.require_open()  # without its control master, `dial-stdio` outlives `close`
+        return super().connection(timeout_s)

@@ -31,3 +31,6 @@ def test_one_program_serves_all_requests_across_a_restart(programs, tmp_path, mo
 
     # The first one has ended, because there was no daemon yet.
     assert (programs / "ssh.log").read_text().count("dial-stdio") == 2
+    login.close()
+    with pytest.raises(CliError, match="the connection is closed"):
+        login.daemon_client.get("/info")
