@@ -60,6 +60,8 @@ class FailoverClient(Client):
         return self._choice().connection(timeout_s)
 
     def fail_over(self) -> None:
+        if self._lock.locked():  # another thread is choosing, and the next request waits for it
+            return
         with self._lock:
             found, _ = _first(sorted(self._clients, key=lambda one: one is not self._chosen))
             if found is not None and found is not self._chosen:

@@ -102,6 +102,8 @@ async def forward_to_leader(
                     "made: check before you repeat it"
                 ) from error
             if left_s <= 0 and isinstance(error, ShoalError):
+                if rpc.is_unanswered(error):
+                    error.reason = Reason.NO_LEADER  # commands wait as in an election
                 raise
             if left_s <= 0 or isinstance(error, _LeaderTimeout):
                 raise Unavailable(

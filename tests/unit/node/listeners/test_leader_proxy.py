@@ -14,7 +14,7 @@ from aiohttp.test_utils import TestServer, make_mocked_request
 
 from common.errors import Conflict, ProposalUncertain, Unavailable
 from common.reason_codes import HEADER, Reason
-from common.wire.rpc import RequestAttempt
+from common.wire.rpc import RequestAttempt, unreachable_error
 from common.wire.transport_compat import abort
 from node.api.app import make_app
 from node.api.server import streaming
@@ -110,6 +110,22 @@ async def test_the_error_about_a_missing_path_names_a_leader_with_an_old_release
         async with TestServer(following) as follower, session.get(follower.make_url("/a")) as got:
             assert got.status == status
             assert shown in await got.text()
+
+
+@pytest.mark.parametrize("cause", [TimeoutError(), ConnectionResetError()])
+async def test_a_leader_that_cannot_be_reached_counts_as_none(cause: OSError) -> None:
+    async def ask(address: str, *_: object, **__: object) -> None:
+        raise unreachable_error(address, cause) from cause
+
+    manager = SimpleNamespace(
+        leader_address="m1:2377",
+        wait_leader=lambda _: asyncio.sleep(0),
+        wait_for_new_leader=lambda _: asyncio.Event().wait(),
+    )
+    request = make_mocked_request("POST", "/a")
+    with pytest.raises(Unavailable, match="m1:2377") as caught:
+        await forward_to_leader(SimpleNamespace(request=ask), manager, request, 0)
+    assert caught.value.reason is Reason.NO_LEADER
 
 
 class _Answer:

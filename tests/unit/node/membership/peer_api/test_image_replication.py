@@ -11,6 +11,8 @@ import pytest
 from common.docker.image_reference import parse
 from common.errors import Conflict, NotFound, Unavailable
 from common.model.node import NodeState, Role
+from common.reason_codes import Reason
+from common.wire.rpc import unreachable_error
 from node.membership.peer_api import image_replication
 from node.membership.peer_api.image_replication import CHECK_S, ImageReplicator, ReplicateRequest
 
@@ -81,6 +83,22 @@ async def test_a_demotion_waits_for_a_manager_that_was_just_promoted() -> None:
     asyncio.get_running_loop().call_later(3, world.members.append, world.members.pop())
     await world.shim.hand_over_images(world.manager, "m1")
     assert world.holders == {"m1", "m2"}
+
+
+@pytest.mark.parametrize(
+    ("silent", "reason"), [({"m2"}, Reason.NONE), ({"m2", "m3"}, Reason.NO_LEADER)]
+)
+async def test_sharing_is_worth_repeating_if_silent_managers_make_a_majority(silent, reason):
+    async def call(address: str, *_: object, **__: object) -> None:
+        if address in silent:
+            raise unreachable_error(address, TimeoutError()) from TimeoutError()
+        raise Unavailable("no space left")
+
+    world = World("m1", "m2", "m3", "m4", "m5")
+    world.call = call
+    with pytest.raises(Unavailable, match="only 1 of 5 managers") as caught:
+        await world.shim.share(world.manager, NAME)
+    assert caught.value.reason is reason
 
 
 async def test_a_demotion_is_refused_with_the_reason() -> None:
