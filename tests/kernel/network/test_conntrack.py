@@ -3,6 +3,7 @@
 import contextlib
 import os
 import socket
+import struct
 import subprocess
 
 import pytest
@@ -88,3 +89,42 @@ def test_ipv6_connections_to_other_backends_stay(monkeypatch: pytest.MonkeyPatch
         channel.close()
         os.close(namespace)
         helper.close()
+
+
+BALANCE = """
+add chain ip t nat { type nat hook output priority -100; }
+add chain ip t raw { type filter hook output priority -300; }
+add rule ip t raw ip daddr 127.0.0.9 ct original zone set %d
+insert rule ip t nat ip daddr 127.0.0.9 dnat to %s
+"""
+
+
+@pytest.mark.parametrize("zone", [0, 256])
+def test_a_new_connection_from_the_port_of_a_stale_one_stays(monkeypatch, zone: int) -> None:
+    """Half of the clients connect again, to another backend, after their connections are listed."""
+    list_all = conntrack._all
+
+    def connect(clients: int, backend: str) -> None:
+        subprocess.run(["nft", BALANCE % (zone, backend)], check=True)
+        with socket.create_server((backend, 9), backlog=clients):
+            for port in range(2000, 2000 + clients):
+                with socket.create_connection(("127.0.0.9", 9), 5, ("127.0.0.1", port)) as client:
+                    # A reset frees the port at once.
+                    client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+    def list_then_connect(*arguments) -> list[Message]:
+        listed = list_all(*arguments)
+        connect(50, "127.0.0.3")
+        return listed
+
+    def sweep() -> list[int]:
+        with contextlib.closing(_flows()) as channel:
+            connect(100, "127.0.0.2")
+            conntrack.delete_backend_flows(channel, ["127.0.0.2", "127.0.0.6"], [])
+            return [conntrack._backend_of(flow)[-1] for flow in list_all(channel)]
+
+    monkeypatch.setattr(conntrack, "_all", list_then_connect)
+    with contextlib.closing(NetnsThread()) as helper:
+        namespace, backends = helper.create(sweep)
+    os.close(namespace)
+    assert (backends.count(2), backends.count(3)) == (0, 50)

@@ -289,8 +289,13 @@ def _listed(channel: NetlinkSocket, request: Message) -> list[Message]:
 
 
 def _delete_one(flow: Message) -> Message:
+    """Return the request to forget a listed connection, by its reply tuple, which has the backend.
+
+    By now, the original tuple may be that of a new connection from the same port to another
+    backend. The id does not tell them apart: the kernel often gives the new entry the same one.
+    """
     found = parse_attributes(flow.body, 4)
-    kept = {kind: found[kind] for kind in (_TUPLE_ORIG, _ZONE, _ID) if kind in found}
+    kept = {kind: found[kind] for kind in (_TUPLE_REPLY, _ZONE, _ID) if kind in found}
     return Message(_DELETE, NLM_F_REQUEST, flow.body[:4] + encode_attributes(kept))
 
 
