@@ -95,7 +95,7 @@ class Client:
 
     @contextlib.contextmanager
     def waiting_for_leader(self, *, same_manager: bool = False) -> Iterator[None]:
-        """Let `call` wait out elections. All requests in this context must be harmless to repeat.
+        """Make `call` retry during leader elections. Requests in this context must be idempotent.
 
         A command's first request does not wait, so a cluster without a quorum is a quick error.
         `same_manager` is for requests about a manager's own images, which another one would lack.

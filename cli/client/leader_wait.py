@@ -15,7 +15,7 @@ PAUSE_S = 0.25
 def retry_while_leaderless(
     ask: Callable[[], T], before_retry: Callable[[], None] = lambda: None
 ) -> T:
-    """Return the answer to `ask`, which must be harmless to repeat. Raises its last error."""
+    """Retry the idempotent request `ask` while there is no leader, for up to `SILENCE_S`."""
     deadline = time.monotonic() + SILENCE_S
     while True:
         try:

@@ -70,7 +70,7 @@ def resolve_digest(client: Client, image: str) -> Pinned | CliError:
         )
     except CliError as error:
         if isinstance(error, ApiError) and error.is_leaderless:
-            raise  # the registry was not asked
+            raise  # a cluster error, which must not be reported as a failed registry lookup
         return error
     digest = found["Descriptor"]["digest"]
     platforms = [_platform(each) for each in found.get("Platforms") or ()]

@@ -164,7 +164,7 @@ def login_error_hint(name: str, said: str) -> str:
 
 
 class _Daemon(Client):
-    """Shares one `dial-stdio`. To start one for each poll would slow down what is waited for."""
+    """Multiplexes requests over one `dial-stdio`: a process per poll overloads a slow node."""
 
     def __init__(self, login: SshSession) -> None:
         super().__init__(f"ssh://{login.name}")
@@ -172,5 +172,5 @@ class _Daemon(Client):
         self._login = login
 
     def connection(self, timeout_s: float | None = TIMEOUT_S) -> Connection:
-        self._login.require_open()  # without its control master, `dial-stdio` outlives `close`
+        self._login.require_open()  # if ssh's ControlMaster has died, `close` ends no session
         return super().connection(timeout_s)

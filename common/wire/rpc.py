@@ -340,7 +340,7 @@ def _socket(address: Any) -> socket.socket:
 
 
 def is_unanswered(error: ShoalError) -> bool:
-    """Whether a call has failed on its connection, and was not refused by the other end."""
+    """Whether `error` is a connection error or timeout, rather than an error response."""
     is_transport = isinstance(error.__cause__, aiohttp.ClientError | OSError)
     return is_transport and isinstance(error, Unavailable)
 

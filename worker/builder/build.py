@@ -312,7 +312,7 @@ class _Stages:
         self._outputs = {p.stage.number: StageOutput(report, directory) for p in todo.stages}
         self._done = {number: asyncio.Event() for number in self._outputs}
         self._results: dict[int, StageResult] = {}
-        self._bases: dict[int, ImageState] = {}  # each stage's base image, through earlier stages
+        self._bases: dict[int, ImageState] = {}  # the image at the root of each stage's FROM chain
         self._failed = -1
 
     async def build(self, sources: dict[str, ImageState]) -> ImageState:

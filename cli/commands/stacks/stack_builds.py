@@ -279,8 +279,8 @@ def _build(
     """Return the id of the image for each platform, and the digest of the sources as sent."""
     ids = []
     for platform in group.build.platforms or (None,):
-        # A manager needs a leader to accept a client certificate. The context is a stream, which
-        # the client cannot send again by itself.
+        # Without a leader, managers reject client certificates. Retry here, because `Client`
+        # cannot replay a streamed build context.
         attempt = functools.partial(_build_platform, client, group, log, cache_from, platform)
         id, sources = retry_while_leaderless(attempt)
         ids.append(id)

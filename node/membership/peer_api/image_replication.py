@@ -144,7 +144,7 @@ class ImageReplicator:
                 _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
             await cancel_and_wait(*waiting)  # these managers fetch it when a service names it
         if len(holders) < majority:
-            # The command waits for silent managers as it does for an election.
+            # The CLI retries on NO_LEADER, which helps if the unreachable managers come back.
             may_pass = len(holders) + len(unanswered) >= majority
             raise Unavailable(
                 f"only {len(holders)} of {len(voters)} managers have the image, and {majority} "
