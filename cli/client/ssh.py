@@ -138,6 +138,13 @@ class SharedSshSession:
                 return SshConnection(self._destination, timeout)
             return _SharedConnection(self._link, timeout)
 
+    def disconnect(self) -> None:
+        """End the remote command and all its connections, and wait for ssh to exit."""
+        with self._lock:
+            if self._link is not None:
+                self._link.disconnect()
+                self._link = None
+
 
 class _Link:
     """An `ssh` that carries many connections."""
@@ -190,6 +197,11 @@ class _Link:
             if code
             else "ssh has closed the connection"
         )
+
+    def disconnect(self) -> None:
+        with contextlib.suppress(OSError):
+            self._sock.shutdown(socket.SHUT_WR)
+        self._process.end()
 
     def _receive_nothing(self) -> None:
         self._hang_up()

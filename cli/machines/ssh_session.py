@@ -21,7 +21,7 @@ _ERROR_LINES = 15
 
 
 class SshSession:
-    """The connection to one machine. After `open`, several threads may use it."""
+    """The connection to one machine. `run` must not overlap a request to its daemon."""
 
     def __init__(self, *, name: str, destination: SshUrl, control: Path) -> None:
         """`name` is the machine as the user wrote it. `control` is a free path for ssh's socket."""
@@ -34,6 +34,7 @@ class SshSession:
         self._sudo: tuple[str, ...] = ()
         self._password = b""  # with its line end; sudo reads it before the command's own input
         self._is_closed = False
+        self._dial_stdio = SharedSshSession(self)
 
     @property
     def has_passwordless_sudo(self) -> bool:
@@ -66,6 +67,7 @@ class SshSession:
 
     def run(self, script: str, *arguments: str, data: bytes = b"", deadline_s: float = 120) -> str:
         """Run a shell script as root with the input `data`. Return its output. Raises CliError."""
+        self._dial_stdio.disconnect()  # sshd's MaxSessions may be 1
         return self._run(self._as_root(script, *arguments), self._password + data, deadline_s)
 
     def command(self) -> list[str]:
@@ -78,7 +80,7 @@ class SshSession:
     @functools.cached_property
     def daemon_client(self) -> Client:
         """A client of the machine's daemon. Tokens in its requests are in no command line."""
-        return _Daemon(self)
+        return _Daemon(self, self._dial_stdio)
 
     def remote_ip(self) -> str:
         """Return the IPv4 address to which ssh connects, or "" if this computer does not know."""
@@ -166,9 +168,9 @@ def login_error_hint(name: str, said: str) -> str:
 class _Daemon(Client):
     """Multiplexes requests over one `dial-stdio`: a process per poll overloads a slow node."""
 
-    def __init__(self, login: SshSession) -> None:
+    def __init__(self, login: SshSession, dial_stdio: SharedSshSession) -> None:
         super().__init__(f"ssh://{login.name}")
-        self._shared_login = SharedSshSession(login)
+        self._shared_login = dial_stdio
         self._login = login
 
     def connection(self, timeout_s: float | None = TIMEOUT_S) -> Connection:

@@ -1,6 +1,7 @@
 """Forms a cluster with `shoal node add` through real sshd and sudo. The tests build on each other.
 
-m1 and m3 are behind 1:1 NAT. m2 wants a password for sudo. m4 comes later.
+m1 and m3 are behind 1:1 NAT. m2 wants a password for sudo, and has `MaxSessions 1`.
+m4 comes later.
 """
 
 import contextlib
@@ -178,6 +179,15 @@ def test_after_ctrl_c_at_each_step_the_next_run_goes_on(cluster: Cluster, laptop
     assert os.listdir(laptop.home / "tmp") == [".keep"]
     assert "shoal" in cluster.machine("m3").exec("id", "-Gn", "free").split()
     assert "shoal" not in cluster.machine("m2").exec("id", "-Gn", "careful").split()
+
+
+def test_one_login_is_enough_with_max_sessions_1(cluster: Cluster, laptop: Laptop) -> None:
+    """For a refused session, ssh logs in again, which fails if it has to ask for a password."""
+    log = cluster.machine("m2").directory / "sshd.log"
+    before = log.read_text()
+    laptop.shoal(*NEW, *THREE, typed=TYPED)
+    added = log.read_text().removeprefix(before)
+    assert added.count("Accepted publickey") == 1, added
 
 
 def test_a_stack_is_deployed_by_ssh_and_works_through_nat(cluster: Cluster, laptop: Laptop) -> None:

@@ -172,7 +172,7 @@ def rent(machine: Machine, laptop: Laptop) -> None:
     settings = (
         f"HostKey {home}/host_key\nAuthorizedKeysFile /run/%u.pub /run/key.pub\nStrictModes no\n"
         f"PidFile {home}/sshd.pid\nPasswordAuthentication no\nSetEnv PATH={home}/bin:{_PATH}\n"
-        "KexAlgorithms curve25519-sha256\n"
+        "KexAlgorithms curve25519-sha256\nMatch User careful\nMaxSessions 1\n"
     )
     _write(home, {"sshd_config": settings, "work/.keep": ""})
     sshd = _NEWEST_SSHD if _NEWEST_SSHD.exists() else "/usr/sbin/sshd"
