@@ -100,11 +100,12 @@ class Client:
         A command's first request does not wait, so a cluster without a quorum is a quick error.
         `same_manager` is for requests about a manager's own images, which another one would lack.
         """
+        outer = self._before_retry
         self._before_retry = (lambda: None) if same_manager else self.fail_over
         try:
             yield
         finally:
-            self._before_retry = None
+            self._before_retry = outer
 
     def require_shoal_daemon(self) -> None:
         """Raise CliError if the user chose the address of another program, such as Docker.

@@ -1,10 +1,11 @@
 """Repeats a request that a manager has refused for lack of a leader."""
 
+import math
 import time
 from collections.abc import Callable
 from typing import TypeVar
 
-from cli.client.errors import ApiError
+from cli.client.errors import ApiError, CliError
 
 T = TypeVar("T")
 
@@ -15,13 +16,20 @@ PAUSE_S = 0.25
 def retry_while_leaderless(
     ask: Callable[[], T], before_retry: Callable[[], None] = lambda: None
 ) -> T:
-    """Retry the idempotent request `ask` while there is no leader, for up to `SILENCE_S`."""
-    deadline = time.monotonic() + SILENCE_S
+    """Retry the idempotent request `ask` while there is no leader.
+
+    The time limit counts from the first refusal, because an image copy may have run for minutes.
+    After it, the error is a plain CliError, so that no caller waits again.
+    """
+    deadline = math.inf
     while True:
         try:
             return ask()
         except ApiError as error:
-            if not error.is_leaderless or time.monotonic() > deadline:
+            if not error.is_leaderless:
                 raise
+            if time.monotonic() > deadline:
+                raise CliError(f"{error} (waited {SILENCE_S:g} s)") from error
+        deadline = min(deadline, time.monotonic() + SILENCE_S)
         time.sleep(PAUSE_S)
         before_retry()

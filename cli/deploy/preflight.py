@@ -34,7 +34,7 @@ def fetch_problems(client: Client, stack: dict[str, Any]) -> list[str]:
     """Return the leader's problems with a stack that is refused anyway, if it can tell them."""
     try:
         return list(_request_dry_run(client, {"Stack": stack}).get("Problems") or ())
-    except ApiError:
+    except CliError:
         return []
 
 

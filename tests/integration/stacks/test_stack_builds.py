@@ -441,7 +441,8 @@ def test_a_deployment_waits_for_a_leader_after_its_build(project: Project) -> No
         try:
             wait_until(lambda: bool(last_step()), "the last step runs", 60)
             project.lab.each(Machine.freeze, others)
-            project.shoal("exec", "-d", *last_step(), "/bin/sh", "-c", ">/go")
+            pid = project.via.api.get(f"/containers/{last_step()[0]}/json")["State"]["Pid"]
+            project.via.exec("touch", f"/proc/{pid}/root/go")
             wait_until(lambda: not last_step(), "the last step ends", 60)
             with pytest.raises(subprocess.TimeoutExpired):
                 process.wait(2 * READ_WAIT_S)

@@ -47,8 +47,32 @@ def test_a_request_waits_a_minute_for_a_leader(daemon):
         daemon.now_s, daemon.back_s = 1000, 1059  # after a long build
         assert daemon.post("/second") == "answer"
         daemon.now_s, daemon.back_s = 2000, 2062
-        with pytest.raises(ApiError, match="no leader"):
+        with pytest.raises(CliError, match=r"no leader \(waited 60 s\)"):
             daemon.post("/third")
+
+
+def test_the_minute_counts_from_the_first_refusal(daemon):
+    def copy_image():
+        daemon.now_s = max(daemon.now_s, 300)
+        return daemon.post("/shoal/images/share")
+
+    daemon.back_s = 359
+    assert leader_wait.retry_while_leaderless(copy_image) == "answer"
+
+
+def test_a_build_and_its_request_wait_one_minute_together(daemon):
+    daemon.get("/first")
+    daemon.back_s = 62
+    with daemon.waiting_for_leader(), pytest.raises(CliError, match="no leader"):
+        leader_wait.retry_while_leaderless(lambda: daemon.get("/shoal/build-context"))
+
+
+def test_the_outer_context_applies_again_after_an_inner_one(daemon):
+    with daemon.waiting_for_leader():
+        with daemon.waiting_for_leader(same_manager=True):
+            daemon.get("/first")
+        daemon.back_s = 1
+        assert daemon.get("/second") == "answer"
 
 
 @pytest.mark.parametrize(("same", "host"), [(True, "unix:///none"), (False, "unix:///other")])
