@@ -68,7 +68,7 @@ SLOW = {
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if item.path in SLOW and "manual" not in item.name:
+    if item.path in SLOW:
         item.add_marker("slow")
 
 

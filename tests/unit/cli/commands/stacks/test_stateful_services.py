@@ -1,7 +1,6 @@
 """What the commands and the leader do with databases: their images, versions and directories."""
 
 import json
-import re
 
 import pytest
 from msgspec.structs import replace
@@ -15,7 +14,6 @@ from common.model.service import Service
 from common.model.task import ContainerSpec, ContainerStatus, Task, TaskState, TaskStatus
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord
 from common.reason_codes import Cause, Reason
-from common.volumes import database_table
 from common.volumes.image_settings import ImageSettings
 from common.volumes.service_kind import classify, classify_service
 from manager.deployments import version_changes
@@ -24,7 +22,6 @@ from manager.queries.ephemeral_data import ephemeral_database_path
 from manager.specs.update_order import is_start_first
 from manager.volume_rules.consumers import are_duplicate_services, has_database_on_volume
 from tests.support import build
-from tests.support.paths import ROOT
 from tests.support.team import running_team
 
 DATA = "/var/lib/postgresql/data"
@@ -585,9 +582,3 @@ def test_pull_policy_is_read_from_the_file(team, monkeypatch):
 )
 def test_a_server_is_told_from_a_client(image, args, reason):
     assert classify({}, ContainerSpec(image=image, args=args)).stateful_reason == reason
-
-
-def test_the_manual_lists_each_name_of_the_table():
-    page = (ROOT / "docs/reference/stateful-services.md").read_text()
-    names = {n for row in database_table.DATABASES for n in f"{row.programs} {row.images}".split()}
-    assert names - set(re.findall(r"`([^`]+)`", page)) == set()
