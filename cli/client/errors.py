@@ -56,6 +56,10 @@ class ApiError(CliError):
         return self.status == 404 and self.reason is not Reason.UNKNOWN_ROUTE
 
 
+class LeaderTimeout(CliError):
+    """No leader has come in time. It is no ApiError, so that no caller waits again."""
+
+
 class NoResponse(CliError):
     """A request has got no response."""
 

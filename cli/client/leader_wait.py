@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-from cli.client.errors import ApiError, CliError
+from cli.client.errors import ApiError, LeaderTimeout
 
 T = TypeVar("T")
 
@@ -16,10 +16,9 @@ PAUSE_S = 0.25
 def retry_while_leaderless(
     ask: Callable[[], T], before_retry: Callable[[], None] = lambda: None
 ) -> T:
-    """Retry the idempotent request `ask` while there is no leader.
+    """Retry the idempotent request `ask` while there is no leader. Raises LeaderTimeout.
 
     The time limit counts from the first refusal, because an image copy may have run for minutes.
-    After it, the error is a plain CliError, so that no caller waits again.
     """
     deadline = math.inf
     while True:
@@ -29,7 +28,7 @@ def retry_while_leaderless(
             if not error.is_leaderless:
                 raise
             if time.monotonic() > deadline:
-                raise CliError(f"{error} (waited {SILENCE_S:g} s)") from error
+                raise LeaderTimeout(f"{error} (waited {SILENCE_S:g} s)") from error
         deadline = min(deadline, time.monotonic() + SILENCE_S)
         time.sleep(PAUSE_S)
         before_retry()

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError
+from cli.client.errors import ApiError, CliError, LeaderTimeout
 from common.errors import Invalid
 from common.model import extension_labels
 
@@ -68,6 +68,8 @@ def resolve_digest(client: Client, image: str) -> Pinned | CliError:
         found = client.call(
             "GET", f"/distribution/{image}/json", headers=registry_auth_header(image)
         )
+    except LeaderTimeout:
+        raise
     except CliError as error:
         if isinstance(error, ApiError) and error.is_leaderless:
             raise  # a cluster error, which must not be reported as a failed registry lookup

@@ -97,6 +97,12 @@ def test_no_check_is_passed_over_for_lack_of_a_leader(daemon, check):
     with pytest.raises(ApiError, match="no leader"):
         check(daemon)
 
+    daemon.now_s = 1
+    daemon.get("/first")
+    daemon.back_s = 90
+    with daemon.waiting_for_leader(), pytest.raises(CliError, match="no leader"):
+        check(daemon)
+
 
 def test_the_first_request_does_not_wait(daemon):
     daemon.back_s = 1
