@@ -315,6 +315,32 @@ async def test_stop_first_keeps_the_old_task_while_a_new_leader_waits_for_nodes(
     assert full_world.images(web) == ["web:1"]
 
 
+@pytest.mark.parametrize("replicas", [1, 60])
+@pytest.mark.parametrize("change", ["down", "removed", "labelled"])
+async def test_stop_first_waits_for_the_old_task_only_until_its_node_is_lost(
+    full_world: World, replicas: int, change: str
+) -> None:
+    for id in ("n2", "n3"):
+        await full_world.node(id, availability=Availability.PAUSE)
+    web = await full_world.create(replicas=replicas, update=UpdateConfig(parallelism=replicas))
+    await full_world.all_running(web, replicas)
+    await full_world.node("n2", availability=Availability.ACTIVE)
+    await full_world.node("n1", state=NodeState.UNKNOWN)
+    full_world.agents.stops_s = None
+    await full_world.update(web, image="web:2")
+    await asyncio.sleep(15)
+    assert "web:2" not in full_world.images(web)
+
+    if change == "down":
+        await full_world.node("n1", state=NodeState.DOWN)
+    elif change == "removed":
+        await full_world.store.update(lambda tx: tx.delete(Node, "n1"))
+    else:
+        await full_world.node("n1", labels={"rack": "2"})
+    await asyncio.sleep(2)
+    assert full_world.images(web).count("web:2") == (0 if change == "labelled" else replicas)
+
+
 async def test_a_paused_update_stops_no_old_task_to_make_room(full_world: World) -> None:
     web = await full_world.create(constraints=["node.id!=n3"], memory=6 * build.GIB)
     await full_world.all_running(web, 1)
