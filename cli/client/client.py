@@ -43,6 +43,8 @@ TIMEOUT_S = 60.0
 _SEE_LOG = "see its log on that machine: journalctl -u shoald"
 _UNKNOWN = "it is not known whether the request took effect, so check before you repeat it"
 
+_Send = Callable[[], Response]
+
 
 class Client:
     """Sends requests to one daemon, at unix://PATH, tcp://HOST:PORT or ssh://[USER@]HOST."""
@@ -72,7 +74,7 @@ class Client:
         self._note: Callable[[str], object] | None = note
         self.was_stale = False  # whether a manager has answered without a leader
         self._has_answered = False
-        self._before_retry: Callable[[], None] | None = None  # None: no request is repeated
+        self._retry: Callable[[_Send], Response] | None = None  # None: no request is repeated
         scheme, _, self._rest = host.partition("://")
         if scheme != "unix" and "," in self._rest.partition("/")[0]:
             raise CliError("each host of a list needs its scheme: write ssh://m1,ssh://m2")
@@ -100,12 +102,21 @@ class Client:
         A command's first request does not wait, so a cluster without a quorum is a quick error.
         `same_manager` is for requests about a manager's own images, which another one would lack.
         """
-        outer = self._before_retry
-        self._before_retry = (lambda: None) if same_manager else self.fail_over
+        outer = self._retry
+        self._retry = retry_while_leaderless if same_manager else self._retry_on_any_manager
         try:
             yield
         finally:
-            self._before_retry = outer
+            self._retry = outer
+
+    def _retry_on_any_manager(self, send: _Send) -> Response:
+        try:
+            return retry_while_leaderless(send, self.fail_over)
+        except NoResponse:
+            if len(self.hosts) == 1:
+                raise
+        self.fail_over()
+        return retry_while_leaderless(send, self.fail_over)
 
     def require_shoal_daemon(self) -> None:
         """Raise CliError if the user chose the address of another program, such as Docker.
@@ -159,10 +170,7 @@ class Client:
         send = functools.partial(
             self.open, method, path, query=query, body=payload, headers=headers, patient=patient
         )
-        if self._before_retry is not None and self._has_answered:
-            response = retry_while_leaderless(send, self._before_retry)
-        else:
-            response = send()
+        response = self._retry(send) if self._retry and self._has_answered else send()
         self._has_answered = True
         data = response.read()
         if not data:

@@ -163,7 +163,7 @@ def _changing_nothing(title: str) -> Iterator[None]:
         raise CliError(f"{title}: {error}; the stack was not changed") from error
     except (ConnectionResetError, TimeoutError, MalformedResponse) as error:
         lost = "the connection to the daemon was lost"
-        raise CliError(f"{title}: {lost}; the stack was not changed") from error
+        raise CliError(f"{title}: {lost}; the stack was not changed, so deploy again") from error
 
 
 def _groups(

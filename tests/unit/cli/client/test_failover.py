@@ -216,3 +216,15 @@ def test_a_command_that_still_runs_has_no_exit_code() -> None:
     assert exec_exit_code({"ExitCode": None}, has_left=True) == 0
     with pytest.raises(CliError, match="may still run"):
         exec_exit_code({"ExitCode": None}, has_left=False)
+
+
+@pytest.mark.parametrize("same_manager", [False, True])
+def test_a_check_goes_to_the_next_manager_if_its_own_is_lost(same_manager: bool) -> None:
+    with node() as second:
+        with node() as first:
+            client = failover.FailoverClient([first.host, second.host], print, None, "SHOAL_HOST")
+            client.post("/check")
+        outcome = pytest.raises(CliError) if same_manager else contextlib.nullcontext()
+        with client.waiting_for_leader(same_manager=same_manager), outcome:
+            client.post("/check")
+        assert second.asked.count(("POST", "/check")) == (0 if same_manager else 1)
