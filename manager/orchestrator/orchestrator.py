@@ -230,7 +230,7 @@ class Orchestrator:
             self._is_upgraded = False
         tasks_on = functools.cache(lambda id: tx.find(Task, node_id=id))
         for task in itertools.chain.from_iterable(map(tasks_on, self._nodes)):
-            # A replacement waits for a stopping task only until that task's node is down.
+            # A replacement waits for a stopping task only until that task's node is lost.
             if task.service_id and (should_run(task) or not task.status.state.has_ended):
                 self._dirty[task.service_id] = None
         if self._nodes or self._came_back:

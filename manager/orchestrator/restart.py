@@ -17,12 +17,14 @@ from manager.orchestrator.reconcile_state import (
     SlotKey,
     TaskPlan,
     add_task,
+    eviction_time,
     fill_slot,
     has_completed,
     has_exited,
     has_stopped,
     is_unassigned,
     must_evict,
+    node_is_down,
     node_is_drained,
     should_run,
     target_task_state,
@@ -254,12 +256,23 @@ def _due(
     """Return the time at which `task` may start in any case, or None if it may start now."""
     times = [_delayed_until(context, task)]
     for old in _leftovers(slot):
-        node = context.node(old.node_id)
-        if node is not None and not has_stopped(old, node):
-            # The last change of `old` was the command to stop. It may be a part of this plan.
-            since = context.now if old.id in task_plan.changed else old.updated_at
-            # A node that was away gets this command only when it returns.
-            times.append(
-                unexpired_deadline(context.now, max(since, node.updated_at), stop_timeout(old))
-            )
+        # The last change of `old` was the command to stop. It may be a part of this plan.
+        since = context.now if old.id in task_plan.changed else old.updated_at
+        times.append(_stop_deadline(context, old, since))
     return max((time for time in times if time is not None), default=None)
+
+
+def _stop_deadline(context: ServiceContext, old: Task, since: dt.datetime) -> dt.datetime | None:
+    """Return until when to wait for `old`, which was told to stop at `since`; None: no longer."""
+    node = context.node(old.node_id)
+    if node is None or is_unassigned(old) or old.status.state.has_ended:
+        return None
+    if not node_is_down(node):
+        # A node that was away gets this command only when it returns.
+        return unexpired_deadline(context.now, max(since, node.updated_at), stop_timeout(old))
+    if node.status.down_since is None or node.status.down_since <= since:
+        return None
+    # The node has fallen silent during the wait. Within the loss grace, `old` may still run.
+    grace_end = eviction_time(context, node)
+    limit = unexpired_deadline(context.now, since, stop_timeout(old))
+    return min(grace_end, limit) if grace_end and limit else None

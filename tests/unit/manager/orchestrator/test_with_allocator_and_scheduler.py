@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.ids import IdGenerator
+from common.model.extension_labels import LOSS_GRACE
 from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.network import Network
 from common.model.node import Availability, Node, NodeState
@@ -316,13 +317,26 @@ async def test_stop_first_keeps_the_old_task_while_a_new_leader_waits_for_nodes(
 
 
 @pytest.mark.parametrize("replicas", [1, 60])
-@pytest.mark.parametrize("change", ["down", "removed", "labelled"])
+@pytest.mark.parametrize(
+    ("change", "grace", "wait_s"),
+    [
+        ("down", "", 0),
+        ("down", "20s", 20),
+        ("down", "10m", 45),  # the rest of the stop limit
+        ("removed", "10m", 0),
+        ("labelled", "", 60),
+    ],
+)
 async def test_stop_first_waits_for_the_old_task_only_until_its_node_is_lost(
-    full_world: World, replicas: int, change: str
+    full_world: World, replicas: int, change: str, grace: str, wait_s: int
 ) -> None:
     for id in ("n2", "n3"):
         await full_world.node(id, availability=Availability.PAUSE)
-    web = await full_world.create(replicas=replicas, update=UpdateConfig(parallelism=replicas))
+    web = await full_world.create(
+        replicas=replicas,
+        update=UpdateConfig(parallelism=replicas),
+        labels={LOSS_GRACE: grace} if grace else {},
+    )
     await full_world.all_running(web, replicas)
     await full_world.node("n2", availability=Availability.ACTIVE)
     await full_world.node("n1", state=NodeState.UNKNOWN)
@@ -337,8 +351,10 @@ async def test_stop_first_waits_for_the_old_task_only_until_its_node_is_lost(
         await full_world.store.update(lambda tx: tx.delete(Node, "n1"))
     else:
         await full_world.node("n1", labels={"rack": "2"})
-    await asyncio.sleep(2)
-    assert full_world.images(web).count("web:2") == (0 if change == "labelled" else replicas)
+    await asyncio.sleep(max(wait_s - 1, 0))
+    assert "web:2" not in full_world.images(web)
+    await asyncio.sleep(3)
+    assert full_world.images(web) == ["web:2"] * replicas
 
 
 async def test_a_paused_update_stops_no_old_task_to_make_room(full_world: World) -> None:
