@@ -1,8 +1,8 @@
 """Chooses one of several managers, as in SHOAL_HOST=ssh://m1,ssh://m2,ssh://m3.
 
-The choice is made once, by pings, before the command's first request. So no request is ever sent to
-two managers, and all answers of a command come from one node. Only commands that follow something,
-or wait for a leader, choose again.
+The choice is made once, by pings, before the command's first request. So all answers of a command
+come from one node. Only commands that follow something, or wait for a leader, choose again, and
+they repeat only idempotent requests.
 """
 
 import queue

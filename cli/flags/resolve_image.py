@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError, LeaderTimeout
+from cli.client.errors import ApiError, CliError, LeaderTimeout, NoResponse
 from common.errors import Invalid
 from common.model import extension_labels
 
@@ -68,15 +68,22 @@ def resolve_digest(client: Client, image: str) -> Pinned | CliError:
         found = client.call(
             "GET", f"/distribution/{image}/json", headers=registry_auth_header(image)
         )
-    except LeaderTimeout:
-        raise
     except CliError as error:
-        if isinstance(error, ApiError) and error.is_leaderless:
-            raise  # a cluster error, which must not be reported as a failed registry lookup
+        if _is_cluster_error(error):
+            raise
         return error
     digest = found["Descriptor"]["digest"]
     platforms = [_platform(each) for each in found.get("Platforms") or ()]
     return image if name.digest else f"{name.familiar_name}@{digest}", platforms
+
+
+def _is_cluster_error(error: CliError) -> bool:
+    """Whether a lookup has failed for a reason that says nothing about the registry."""
+    if isinstance(error, NoResponse):
+        return not isinstance(error.__cause__, TimeoutError)  # the registry may be slow
+    if isinstance(error, ApiError):
+        return error.is_leaderless
+    return isinstance(error, LeaderTimeout)
 
 
 def push_to_managers(client: Client, images: list[str], name: str | None) -> Spec:

@@ -1,5 +1,6 @@
 """Tests which refusals a command waits out, and for how long."""
 
+import socket
 from types import SimpleNamespace
 
 import pytest
@@ -102,6 +103,15 @@ def test_no_check_is_passed_over_for_lack_of_a_leader(daemon, check):
     daemon.back_s = 90
     with daemon.waiting_for_leader(), pytest.raises(CliError, match="no leader"):
         check(daemon)
+
+
+def test_a_lost_manager_is_no_failed_lookup_but_a_slow_answer_is(tmp_path, monkeypatch):
+    monkeypatch.setattr("cli.client.client.TIMEOUT_S", 0.05)
+    client = Client(f"unix://{tmp_path}/s")
+    with socket.create_server(f"{tmp_path}/s", family=socket.AF_UNIX):
+        assert isinstance(resolve_digest(client, "registry.test/web:1"), NoResponse)
+    with pytest.raises(NoResponse, match="cannot reach the daemon"):
+        resolve_digest(client, "registry.test/web:1")
 
 
 def test_the_first_request_does_not_wait(daemon):
