@@ -43,6 +43,7 @@ def test_flags_after_the_image_belong_to_the_command(monkeypatch: pytest.MonkeyP
         return {"ID": "s1"}
 
     monkeypatch.setattr(Client, "post", post)
+    monkeypatch.setattr("cli.flags.resolve_image.resolve_digest", lambda _, image: (image, None))
     line = ["service", "create", "-d", "--name", "a", "busybox", "sh", "-c", "sleep 5", "-d"]
     result = CliRunner().invoke(shoal, ["-H", "unix:///none", *line])
     assert result.exit_code == 0, result.output

@@ -123,6 +123,7 @@ def test_commands_with_dry_run_show_the_plan(
 
     monkeypatch.setattr(Client, "get", get)
     monkeypatch.setattr(Client, "post", post)
+    monkeypatch.setattr("cli.flags.resolve_image.resolve_digest", lambda _, image: (image, None))
     result = CliRunner().invoke(entry.shoal, line)
     assert result.exit_code == 0, result.output
     assert sent == [(path, True)]
