@@ -57,7 +57,7 @@ class ApiError(CliError):
 
 
 class LeaderTimeout(CliError):
-    """No leader has come in time. It is no ApiError, so that no caller waits again."""
+    """Timed out waiting for a leader. Not an ApiError, so that outer loops do not retry it."""
 
 
 class NoResponse(CliError):

@@ -78,7 +78,7 @@ def resolve_digest(client: Client, image: str) -> Pinned | CliError:
 
 
 def _is_cluster_error(error: CliError) -> bool:
-    """Whether a lookup has failed for a reason that says nothing about the registry."""
+    """Whether the lookup failed because the manager is unreachable or has no leader."""
     if isinstance(error, NoResponse):
         return not isinstance(error.__cause__, TimeoutError)  # the registry may be slow
     if isinstance(error, ApiError):

@@ -21,7 +21,7 @@ _ERROR_LINES = 15
 
 
 class SshSession:
-    """The connection to one machine. `run` must not overlap a request to its daemon."""
+    """An SSH connection to one machine. `run` aborts in-flight requests of `daemon_client`."""
 
     def __init__(self, *, name: str, destination: SshUrl, control: Path) -> None:
         """`name` is the machine as the user wrote it. `control` is a free path for ssh's socket."""

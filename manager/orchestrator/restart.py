@@ -256,23 +256,23 @@ def _due(
     """Return the time at which `task` may start in any case, or None if it may start now."""
     times = [_delayed_until(context, task)]
     for old in _leftovers(slot):
-        # The last change of `old` was the command to stop. It may be a part of this plan.
+        # The stop was requested either in this pass, or by the task's last update.
         since = context.now if old.id in task_plan.changed else old.updated_at
         times.append(_stop_deadline(context, old, since))
     return max((time for time in times if time is not None), default=None)
 
 
 def _stop_deadline(context: ServiceContext, old: Task, since: dt.datetime) -> dt.datetime | None:
-    """Return until when to wait for `old`, which was told to stop at `since`; None: no longer."""
+    """Return the deadline for the shutdown requested at `since`, or None if the wait is over."""
     node = context.node(old.node_id)
     if node is None or is_unassigned(old) or old.status.state.has_ended:
         return None
     if not node_is_down(node):
-        # A node that was away gets this command only when it returns.
+        # A disconnected node gets the stop request only when it reconnects.
         return unexpired_deadline(context.now, max(since, node.updated_at), stop_timeout(old))
     if node.status.down_since is None or node.status.down_since <= since:
         return None
-    # The node has fallen silent during the wait. Within the loss grace, `old` may still run.
+    # The node went down after the stop request. It may only be partitioned, so apply `loss_grace`.
     grace_end = eviction_time(context, node)
     limit = unexpired_deadline(context.now, since, stop_timeout(old))
     return min(grace_end, limit) if grace_end and limit else None
