@@ -14,6 +14,12 @@ pytest.register_assert_rewrite(
 )
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--rewrite", action="store_true", help="record the results of the scenarios again"
+    )
+
+
 def pytest_configure() -> None:
     gc.set_threshold(YOUNG_MAX)
 
