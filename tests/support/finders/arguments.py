@@ -1,9 +1,11 @@
-"""Reads the arguments that finders on a lab share."""
+"""Reads the arguments that finders share."""
 
 import compileall
 from pathlib import Path
 
 from lab import release
+
+SEEDS_HELP = "a number of seeds, FIRST-LAST, or 3,7,20-29"
 
 
 def parse_seeds(text: str) -> list[int]:

@@ -12,14 +12,14 @@ from lab.namespaces import LabError
 from tests.support.finders.advice_finder import kinds, runs
 from tests.support.finders.advice_finder.case import Case, draw, parse
 from tests.support.finders.advice_finder.runs import Result
-from tests.support.finders.arguments import parse_seeds, release_code
+from tests.support.finders.arguments import SEEDS_HELP, parse_seeds, release_code
 
 
-def _cases(seeds: str, texts: str | None) -> dict[str, Case]:
+def _cases(seeds: list[int], texts: str | None) -> dict[str, Case]:
     """Return the cases by their titles. Raises ValueError."""
     if texts:
         return {f"case {number}": parse(text) for number, text in enumerate(texts.split(";"), 1)}
-    return {f"seed {seed}": draw(seed) for seed in parse_seeds(seeds)}
+    return {f"seed {seed}": draw(seed) for seed in seeds}
 
 
 def _play(cases: dict[str, Case], code: Path | None, args: argparse.Namespace) -> list[Result]:
@@ -47,7 +47,7 @@ def _show_kinds(results: list[Result]) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make advice-finder ARGS=", description=__doc__)
-    parser.add_argument("--seeds", default="40", help="a number of seeds, FIRST-LAST, or 3,7,20-29")
+    parser.add_argument("--seeds", type=parse_seeds, default="40", help=SEEDS_HELP)
     parser.add_argument("--case", help="play these cases, with semicolons between them")
     parser.add_argument("--release", help="run the daemons and command of this release or commit")
     parser.add_argument("--verbose", action="store_true", help="also print the clean cases")

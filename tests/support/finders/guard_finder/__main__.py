@@ -11,17 +11,17 @@ from concurrent.futures import as_completed
 from pathlib import Path
 
 from lab.namespaces import LabError
-from tests.support.finders.arguments import parse_seeds, release_code
+from tests.support.finders.arguments import SEEDS_HELP, parse_seeds, release_code
 from tests.support.finders.guard_finder.case import Case, parse
 from tests.support.finders.guard_finder.draw import draw
 from tests.support.finders.guard_finder.runs import AGREES, DISAGREES, INCONCLUSIVE, running
 
 
-def _cases(seeds: str, texts: str | None) -> dict[str, Case]:
+def _cases(seeds: list[int], texts: str | None) -> dict[str, Case]:
     """Return the cases by their titles. Raises ValueError."""
     if texts:
         return {f"case {number}": parse(text) for number, text in enumerate(texts.split(";"), 1)}
-    return {f"seed {seed}": draw(seed) for seed in parse_seeds(seeds)}
+    return {f"seed {seed}": draw(seed) for seed in seeds}
 
 
 def _count_verdicts(
@@ -44,7 +44,7 @@ def _count_verdicts(
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make guard-finder ARGS=", description=__doc__)
-    parser.add_argument("--seeds", default="10", help="a number of seeds, FIRST-LAST, or 3,7,20-29")
+    parser.add_argument("--seeds", type=parse_seeds, default="10", help=SEEDS_HELP)
     parser.add_argument("--case", help="play these cases, with semicolons between them")
     parser.add_argument("--labs", type=int, default=3, help="labs that run at the same time")
     parser.add_argument("--release", help="run the daemons of this release or commit")

@@ -10,13 +10,14 @@ import os
 import sys
 import time
 
+from tests.support.finders.arguments import SEEDS_HELP, parse_seeds
 from tests.support.finders.project_finder.draw import sequence
 from tests.support.finders.project_finder.runs import open_finder
 
 _BATCH = 50  # seeds for one start of the daemon
 
 
-def _try(seeds: range) -> dict[int, str]:
+def _try(seeds: list[int]) -> dict[int, str]:
     """Return the kind of finding for each seed that fails."""
     with open_finder() as finder:
         kinds = {seed: finder.run(sequence(seed)).kind for seed in seeds}
@@ -38,15 +39,14 @@ def _replay(steps: list[str]) -> int:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make project-finder ARGS=", description=__doc__)
-    parser.add_argument("--seeds", default="200", help="a number of seeds, or FIRST-LAST")
+    parser.add_argument("--seeds", type=parse_seeds, default="200", help=SEEDS_HELP)
     parser.add_argument("--steps", help="replay these steps, with semicolons between them")
     parser.add_argument("--processes", type=int, default=os.cpu_count())
     parser.add_argument("--shrink", type=int, default=1, help="cases to shrink for each finding")
     args = parser.parse_args()
     if args.steps:
         return _replay([step.strip() for step in args.steps.split(";")])
-    first, _, last = args.seeds.rpartition("-")
-    seeds = range(int(first), int(last) + 1) if first else range(int(last))
+    seeds = args.seeds
     batches = [seeds[at : at + _BATCH] for at in range(0, len(seeds), _BATCH)]
     seeds_by_kind = collections.defaultdict(list)
     start_s = time.monotonic()

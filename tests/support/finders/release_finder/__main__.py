@@ -12,6 +12,7 @@ from pathlib import Path
 
 from lab import release
 from lab.cluster import Cluster
+from tests.support.finders.arguments import SEEDS_HELP, parse_seeds
 from tests.support.finders.release_finder.case import Case, draw, parse
 from tests.support.finders.release_finder.runs import Finding, running
 
@@ -19,13 +20,11 @@ from tests.support.finders.release_finder.runs import Finding, running
 _SLOW_CHANGES = ("wrong-port", "loopback", "wrong-route", "hang", "no-port")
 
 
-def _cases(seeds: str, texts: str | None) -> dict[str, Case]:
+def _cases(seeds: list[int], texts: str | None) -> dict[str, Case]:
     """Return the cases by their titles. Raises ValueError."""
     if texts:
         return {f"case {number}": parse(text) for number, text in enumerate(texts.split(";"), 1)}
-    first, _, last = seeds.rpartition("-")
-    numbers = range(int(first), int(last) + 1) if first else range(int(last))
-    return {f"seed {seed}": draw(seed) for seed in numbers}
+    return {f"seed {seed}": draw(seed) for seed in seeds}
 
 
 def _count_findings(
@@ -51,7 +50,7 @@ def _count_findings(
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make release-finder ARGS=", description=__doc__)
-    parser.add_argument("--seeds", default="30", help="a number of seeds, or FIRST-LAST")
+    parser.add_argument("--seeds", type=parse_seeds, default="30", help=SEEDS_HELP)
     parser.add_argument("--case", help="run these cases, with semicolons between them")
     parser.add_argument("--stacks", type=int, default=30, help="cases that run at the same time")
     parser.add_argument("--release", choices=release.COMMITS, help="run the daemons of a release")

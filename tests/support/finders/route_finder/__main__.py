@@ -9,18 +9,14 @@ import sys
 import time
 from pathlib import Path
 
+from tests.support.finders.arguments import SEEDS_HELP, parse_seeds
 from tests.support.finders.route_finder import runs
 from tests.support.finders.route_finder.case import draw
 from tests.support.finders.route_finder.ends import Finding
 from tests.support.local_proxy import PROGRAMS
 
 
-def _seeds(text: str) -> range:
-    first, _, last = text.rpartition("-")
-    return range(int(first), int(last) + 1) if first else range(int(last))
-
-
-def _count_findings(name: str, program: Path, seeds: range, stall_s: float) -> int:
+def _count_findings(name: str, program: Path, seeds: list[int], stall_s: float) -> int:
     began_s, findings = time.monotonic(), 0
     for seed in seeds:
         replay = f"make route-finder SEEDS={seed}-{seed} HAPROXY={shlex.quote(name)}"
@@ -41,7 +37,7 @@ def _count_findings(name: str, program: Path, seeds: range, stall_s: float) -> i
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make route-finder ARGS=", description=__doc__)
     add = parser.add_argument
-    add("--seeds", type=_seeds, default="300", help="a number of seeds, or FIRST-LAST")
+    add("--seeds", type=parse_seeds, default="300", help=SEEDS_HELP)
     add("--haproxy", help=f"{', '.join(PROGRAMS)} or a program's path (default: the first two)")
     add("--stall", type=float, default=runs.STALL_S, help="the seconds that end a stall")
     args = parser.parse_args()

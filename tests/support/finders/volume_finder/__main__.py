@@ -11,6 +11,7 @@ import re
 import sys
 import time
 
+from tests.support.finders.arguments import SEEDS_HELP, parse_seeds
 from tests.support.finders.volume_finder.draw import sequence
 from tests.support.finders.volume_finder.runs import run, shrink
 
@@ -36,15 +37,14 @@ def _replay(steps: list[str]) -> int:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make volume-finder ARGS=", description=__doc__)
-    parser.add_argument("--seeds", default="1000", help="a number of seeds, or FIRST-LAST")
+    parser.add_argument("--seeds", type=parse_seeds, default="1000", help=SEEDS_HELP)
     parser.add_argument("--steps", help="replay these steps, with semicolons between them")
     parser.add_argument("--processes", type=int, default=os.cpu_count())
     parser.add_argument("--shrink", type=int, default=1, help="cases to shrink for each finding")
     args = parser.parse_args()
     if args.steps:
         return _replay([step.strip() for step in args.steps.split(";")])
-    first, _, last = args.seeds.rpartition("-")
-    seeds = range(int(first), int(last) + 1) if first else range(int(last))
+    seeds = args.seeds
     found, seconds = collections.defaultdict(list), 0.0
     gc.freeze()  # or the collector reads all modules again and again
     with concurrent.futures.ProcessPoolExecutor(args.processes) as pool:
