@@ -7,7 +7,6 @@ run in batches on their own labs, and are not shrunk.
 
 import argparse
 import contextlib
-import itertools
 import json
 import math
 import os
@@ -28,6 +27,7 @@ from lab.cluster import Cluster
 from lab.namespaces import LabError
 from tests.support.finders.compare import KINDS, RECORDED
 from tests.support.finders.compare.life_cycles import batches, cases
+from tests.support.finders.shrinking import shrink_case
 from tests.support.lab.hidden_files import hide_from_machines
 
 _LIFE_CYCLES = "life-cycles"
@@ -52,14 +52,8 @@ class Pair:
             return [f"a daemon hangs or fails: {error}"]
 
     def shrunk(self, case: dict[str, Any]) -> dict[str, Any]:
-        """Return a smaller case that still differs. What could not be left out once, stays."""
-        needed = 0
-        while less := next(itertools.islice(self._kind.smaller(case), needed, None), None):
-            if self.differences(less):
-                case = less
-            else:
-                needed += 1
-        return case
+        """Return a smaller case that still differs."""
+        return shrink_case(case, lambda other: bool(self.differences(other)), self._kind.smaller)
 
 
 def _start(stack: contextlib.ExitStack, cluster: Cluster, machines: int = 1) -> Cluster:

@@ -12,6 +12,7 @@ from unittest import mock
 from tests.support.finders.project_finder.cluster import Cluster, open_cluster
 from tests.support.finders.project_finder.facts import Broken
 from tests.support.finders.project_finder.team import Team
+from tests.support.finders.shrinking import shrink_steps
 
 
 class Result(NamedTuple):
@@ -51,24 +52,15 @@ class Finder:
     def shrink(self, steps: Sequence[str]) -> list[str]:
         """Return a shorter and simpler sequence with the same kind of finding."""
         first = self.run(steps)
-        best = [line for line in first.log if not line.startswith(" ")]
-        while True:
-            before = best
-            for at in reversed(range(len(best))):
-                best = self._simplify(best, at, first.kind)
-            if best == before:
-                return best
+        played = [line for line in first.log if not line.startswith(" ")]
+        return shrink_steps(
+            played, lambda other: self.run(other).kind == first.kind, _simpler, keep_first=1
+        )
 
-    def _simplify(self, steps: list[str], at: int, kind: str) -> list[str]:
-        shorter = steps[:at] + steps[at + 1 :]
-        if at and self.run(shorter).kind == kind:
-            return shorter
-        for word in _optional_words(steps[at]):
-            step = " ".join(other for other in steps[at].split() if other != word)
-            simpler = [*steps[:at], step, *steps[at + 1 :]]
-            if self.run(simpler).kind == kind:
-                steps = simpler
-        return steps
+
+def _simpler(step: str) -> Iterator[str]:
+    for word in _optional_words(step):
+        yield " ".join(other for other in step.split() if other != word)
 
 
 def _optional_words(step: str) -> list[str]:

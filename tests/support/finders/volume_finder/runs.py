@@ -6,6 +6,7 @@ import traceback
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from tests.support.finders.shrinking import shrink_steps
 from tests.support.finders.volume_finder.judge import Broken
 from tests.support.finders.volume_finder.user import User
 from tests.support.simulation.virtual_time import VirtualTimeLoop
@@ -60,20 +61,8 @@ def _finding(error: BaseException) -> Broken:
 def shrink(steps: Sequence[str]) -> list[str]:
     """Return a shorter and simpler sequence with the same kind of finding."""
     first = run(steps)
-    best = list(steps[: sum(not line.startswith((" ", "(")) for line in first.log)])
-    while True:
-        before = best
-        for size in (4, 1):
-            for at in reversed(range(0, len(best), size)):
-                if run(shorter := best[:at] + best[at + size :]).kind == first.kind:
-                    best = shorter
-        for at in range(len(best)):
-            for step in _simpler(best[at]):
-                if run(simpler := [*best[:at], step, *best[at + 1 :]]).kind == first.kind:
-                    best = simpler
-                    break
-        if best == before:
-            return best
+    played = sum(not line.startswith((" ", "(")) for line in first.log)
+    return shrink_steps(steps[:played], lambda other: run(other).kind == first.kind, _simpler)
 
 
 def _simpler(step: str) -> Iterator[str]:
