@@ -7,7 +7,6 @@ import re
 import signal
 import subprocess
 import tarfile
-import time
 from pathlib import Path
 
 import pytest
@@ -16,6 +15,7 @@ from lab import images
 from lab.cluster import Cluster
 from lab.images import File
 from tests.support.lab.docker_cli import Docker
+from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(120)]
 
@@ -212,16 +212,10 @@ def test_a_failed_build_reports_the_reason(
 def test_a_build_ends_when_its_client_is_interrupted(build: Builder, tmp_path: Path) -> None:
     (tmp_path / "Dockerfile").write_text("FROM box:1\nRUN sleep 1000\n")
     building = build.start(str(tmp_path))
-    _until(lambda: build.docker("ps", "-q") != "")
+    block_until(lambda: build.docker("ps", "-q") != "", deadline_s=30)
     building.send_signal(signal.SIGINT)
     building.communicate(timeout=30)
-    _until(lambda: build.docker("ps", "-aq") == "")
-
-
-def _until(done: object) -> None:
-    end = time.monotonic() + 30
-    while not done():  # type: ignore[operator]
-        assert time.monotonic() < end
+    block_until(lambda: build.docker("ps", "-aq") == "", deadline_s=30)
 
 
 @pytest.mark.skipif(not BUILDX.exists(), reason="docker-buildx is not installed")

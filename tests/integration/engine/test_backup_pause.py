@@ -2,10 +2,11 @@
 
 import asyncio
 import contextlib
+import functools
 import os
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -14,6 +15,7 @@ import pytest
 from common.errors import ShoalError
 from common.model.container import HostConfig
 from common.model.task import SECOND, HealthConfig
+from tests.support import waiting
 from tests.support.fakes.fake_node import EngineNode, engine_node
 from tests.support.inside import begin, inside
 from worker.backups import staging, staging_copy
@@ -35,10 +37,7 @@ async def node(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
         yield node
 
 
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+until = functools.partial(waiting.until, deadline_s=20)
 
 
 async def writer(node: EngineNode, **fields: object) -> str:

@@ -6,11 +6,12 @@ grow slowly enough for it to see them. tests/integration/small has machines that
 
 import asyncio
 import contextlib
+import functools
 import os
 import random
 import subprocess
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
@@ -23,6 +24,7 @@ from common.model.alert import Shortage, ShortageKind
 from common.model.container import ContainerCreate, HostConfig
 from common.oom_scores import FIRST_TO_DIE, GROWER_SCORE, TASK_SCORE
 from lab import greedy
+from tests.support import waiting
 from tests.support.fakes.fake_node import EngineNode, engine_node
 from worker.engine.logs.container_logs import LogQuery
 from worker.engine.model.container import BUILD, Container
@@ -41,6 +43,8 @@ JVM_MEMORY = """cd /sys/fs/cgroup; cat memory.max 2>/dev/null || {
     cd memory; own=$(cat memory.limit_in_bytes)
     [ ${#own} -lt 19 ] && echo $own || sed -n "s/hierarchical_memory_limit //p" memory.stat
 }"""
+
+until = functools.partial(waiting.until, deadline_s=120, period_s=0.05)
 
 
 class SmallNode:
@@ -96,22 +100,17 @@ class SmallNode:
         await self.engine.start(ref)
         return container
 
-    async def until(self, condition: Callable[[], object]) -> None:
-        async with asyncio.timeout(120):
-            while not condition():  # noqa: ASYNC110  the kernel sends no event
-                await asyncio.sleep(0.05)
-
     async def holding(
         self, name: str, megabytes: int, owner: str | None = None, **host: int
     ) -> Container:
         """Start a task, and wait until the guard has seen that it holds `megabytes`."""
         container = await self.start(name, f"eat {megabytes}", owner, **host)
-        await self.until(lambda: self.usage(container.id).held > 0.98 * megabytes * MB)
-        await self.until(lambda: self.guard.used.get(container.id, 0) > (megabytes - 20) * MB)
+        await until(lambda: self.usage(container.id).held > 0.98 * megabytes * MB)
+        await until(lambda: self.guard.used.get(container.id, 0) > (megabytes - 20) * MB)
         return container
 
     async def kills(self) -> list[Shortage]:
-        await self.until(lambda: self.log.entries)
+        await until(lambda: self.log.entries)
         return [entry.latest for entry in self.log.entries]
 
 
@@ -143,13 +142,13 @@ async def test_only_the_task_that_grows_is_limited_and_killed(small: SmallNode) 
 
 async def test_a_task_that_has_stopped_growing_loses_its_limit(small: SmallNode) -> None:
     site = await small.holding("site", 100)
-    await small.until(lambda: small.limit(site))
+    await until(lambda: small.limit(site))
 
     def is_lifted() -> bool:
         small.skipped_s += RECENT_S + 1
         return not small.limit(site)
 
-    await small.until(is_lifted)
+    await until(is_lifted)
     assert score(site) == GROWER_SCORE
 
 
@@ -164,7 +163,7 @@ async def test_a_database_and_growth_within_a_reservation_get_no_limit(small: Sm
 async def test_a_task_may_take_the_memory_of_a_build_which_dies_first(small: SmallNode) -> None:
     build = await small.holding("step", 200, BUILD)
     site = await small.holding("site", 200)
-    await small.until(lambda: small.limit(site))
+    await until(lambda: small.limit(site))
     assert small.limit(site) > TOTAL - HEADROOM - 16 * MB
     assert 0 < small.limit(build) < TOTAL
     assert (score(build), score(site)) == (FIRST_TO_DIE, TASK_SCORE)
@@ -172,9 +171,9 @@ async def test_a_task_may_take_the_memory_of_a_build_which_dies_first(small: Sma
 
 async def test_no_task_dies_first_for_a_standalone_container(small: SmallNode) -> None:
     site = await small.holding("site", 100)
-    await small.until(lambda: score(site) == GROWER_SCORE)
+    await until(lambda: score(site) == GROWER_SCORE)
     await small.holding("tool", 100, STANDALONE, oom_score_adj=0)
-    await small.until(lambda: score(site) == TASK_SCORE)
+    await until(lambda: score(site) == TASK_SCORE)
 
 
 async def test_each_task_has_the_cpu_weight_of_a_database(small: SmallNode) -> None:
@@ -192,7 +191,7 @@ async def test_a_jvm_that_starts_in_a_limited_task_finds_the_whole_machine(
     await small.holding("predecessor", 150)
     script = """trap 'sh -c "$JVM_MEMORY"' USR1; eat 100 & while :; do sleep 0.05; done"""
     task = await small.start("app", script)
-    await small.until(lambda: small.limit(task))
+    await until(lambda: small.limit(task))
     assert small.limit(task) < TOTAL - 150 * MB
     await small.engine.kill(task.id, "USR1")
     async for entry in small.engine.streams.logs(task.id, LogQuery(follow=True)):
@@ -239,7 +238,7 @@ async def test_a_leak_may_use_most_of_the_swap_but_not_all(swap: None, small: Sm
         free.append(swap_space().free)
         return not leak.has_process
 
-    await small.until(has_ended)
+    await until(has_ended)
     small.memory.lift(machine)
     assert leak.error.endswith("because the node had no more")
     assert 15 * MB < min(free) < 100 * MB
@@ -249,7 +248,7 @@ async def test_without_guards_nothing_is_limited_but_kills_are_recorded(tmp_path
     async with engine_node(tmp_path) as node:
         async with SmallNode(node).guarded() as earlier:
             old = await earlier.holding("old", 100)
-            await earlier.until(lambda: earlier.limit(old))
+            await until(lambda: earlier.limit(old))
         node.config = replace(node.config, resource_guards=False)
         slots = (await node.restart()).slots
         async with SmallNode(node).guarded() as small:

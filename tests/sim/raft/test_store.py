@@ -21,7 +21,8 @@ from tests.support.raft.runs import run_store_in_new_loop
 from tests.support.raft.store_chaos import StoreChaos
 from tests.support.raft.store_defects import restore_without_events
 from tests.support.raft.store_world import StoreWorld, store_of
-from tests.support.raft.world import Violation, until
+from tests.support.raft.world import Violation
+from tests.support.waiting import until
 
 GROUPS = 5
 SEEDS = int(os.environ.get("SEEDS", "100"))

@@ -17,7 +17,8 @@ from manager.raft.message import Configuration, Entry, EntryKind, Member
 from manager.raft.recover_cluster import force_single_member, single_member_config, summarize_log
 from tests.support.raft.file_disk import FaultyFileDisk
 from tests.support.raft.runs import in_new_loop, real_files
-from tests.support.raft.world import SIM_CONFIG, World, member, until
+from tests.support.raft.world import SIM_CONFIG, World, member
+from tests.support.waiting import until
 
 TAIL = [b"tail %d" % number for number in range(3)]
 

@@ -16,7 +16,8 @@ from common.errors import Unavailable
 from manager.raft.membership import UpdateAddress
 from tests.support.raft.file_disk import FaultyFileDisk
 from tests.support.raft.runs import in_new_loop, real_files
-from tests.support.raft.world import SIM_CONFIG, World, until
+from tests.support.raft.world import SIM_CONFIG, World
+from tests.support.waiting import until
 
 # `make sim` tests each disk step, other runs each fourth one
 STRIDE = 1 if "SEEDS" in os.environ else 4

@@ -25,6 +25,7 @@ from manager.raft.state_machine import StateMachine
 from tests.support.fakes.faulty_files import FaultyFiles
 from tests.support.raft.disk import FakeDisk, Platter
 from tests.support.raft.file_disk import FaultyFileDisk
+from tests.support.waiting import until
 
 SimulatedDisk = FakeDisk | FaultyFileDisk
 
@@ -494,12 +495,6 @@ class _Line:
     def __str__(self) -> str:
         source, target, message = self._parts
         return f"{source} -> {target}: {decode(message).message}"
-
-
-async def until(holds: Callable[[], bool]) -> None:
-    """Wait until a condition is true. It is checked every 0.01 seconds of virtual time."""
-    while not holds():  # noqa: ASYNC110 - there is no event; virtual time costs nothing
-        await asyncio.sleep(0.01)
 
 
 def member(member_id: str, *, learner: bool = False) -> Member:

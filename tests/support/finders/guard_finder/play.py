@@ -17,6 +17,7 @@ from tests.support.finders.guard_finder import app, stacks
 from tests.support.finders.guard_finder.case import NEIGHBORS, Case, Step
 from tests.support.finders.guard_finder.facts import Facts, Outcome
 from tests.support.finders.guard_finder.site import Site
+from tests.support.waiting import DeadlineExceeded, block_until
 
 _NOTICE_S = 1.3  # a guard that looks each second has seen a state that lasts so long
 _POLL_S = 0.1
@@ -172,12 +173,10 @@ class Play:
 
     def _wait_until(self, condition: Callable[[], bool], problem: str) -> None:
         limit_s = self._limits_s[len(self._facts.outcomes) - 1] * patience()
-        began_s = time.monotonic()
-        while not condition():
-            if time.monotonic() - began_s > limit_s:
-                raise LabError(f"{problem} after {limit_s:.0f} s")
-            time.sleep(_POLL_S)
-        self._outcome.waited_s = time.monotonic() - began_s
+        try:
+            self._outcome.waited_s = block_until(condition, deadline_s=limit_s, period_s=_POLL_S)
+        except DeadlineExceeded:
+            raise LabError(f"{problem} after {limit_s:.0f} s") from None
 
     def _request(self, stack: str, path: str = "") -> str:
         """Send a request that counts. Return the task that has answered, or ""."""

@@ -20,6 +20,7 @@ from manager.raft.keyring import Keyring
 from manager.store.store import Store
 from tests.support import build
 from tests.support.fakes.memory_proposer import LoopClock, MemoryProposer
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -181,11 +182,6 @@ async def running(recorder):
 
 async def recorded(recorder, count):
     await until(lambda: len(list(recorder.timeline)) >= count)
-
-
-async def until(condition):
-    while not condition():  # noqa: ASYNC110 - it has no event to wait for
-        await asyncio.sleep(0.01)
 
 
 async def test_the_timeline_is_kept_over_a_restart(store, tmp_path: Path):

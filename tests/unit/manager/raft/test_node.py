@@ -18,7 +18,8 @@ from manager.raft.message import Append, Heartbeat, Member, SnapshotMeta, encode
 from manager.raft.node import RaftNode, bootstrap
 from manager.raft.storage import FileStorage
 from tests.support.raft.disk import FakeDisk, Platter
-from tests.support.raft.world import SIM_CONFIG, Checker, Machine, Process, World, member, until
+from tests.support.raft.world import SIM_CONFIG, Checker, Machine, Process, World, member
+from tests.support.waiting import until
 
 QUIET = RaftConfig()
 
