@@ -197,6 +197,39 @@ def test_otherwise_the_table_has_a_guess(image, env, directory):
     assert (found.data_directories[0], found.is_guess) == (directory, True)
 
 
+@pytest.mark.parametrize("image", ["postgres:17", "own:1"])
+@pytest.mark.parametrize(
+    ("fields", "has_data"),
+    [
+        ({"source": "data"}, True),
+        ({"source": "data", "read_only": True}, False),
+        ({"type": "bind", "source": "/srv/data"}, True),
+        ({"type": "bind", "source": "/srv/data", "read_only": True}, False),
+        ({"type": "volume"}, False),
+        ({"type": "tmpfs"}, False),
+    ],
+)
+def test_only_a_writable_mount_with_a_source_holds_data(image, fields, has_data):
+    mount = Mount(target=DATA[0].target, **fields)
+    service = kind(image=image, mounts=(mount,))
+    assert service.data_mounts == ((mount,) if has_data else ())
+
+
+@pytest.mark.parametrize("read_only", [False, True])
+def test_only_writing_the_files_of_a_database_makes_a_service_stateful(read_only):
+    mount = Mount(source="data", target=DATA[0].target, read_only=read_only)
+    assert kind("backup", mounts=(mount,)).is_stateful is not read_only
+
+
+def test_data_at_an_unknown_place_may_be_in_any_writable_directory():
+    writable = Mount(source="data", target="/srv/data")
+    read_only = Mount(source="seed", target="/srv/seed", read_only=True)
+    file = Mount(type="bind", source="/srv/db.conf", target="/etc/db.conf")
+    service = kind(image="postgres:17", mounts=(read_only, writable, file))
+    assert service.data is None
+    assert service.data_mounts == (writable,)
+
+
 def test_a_job_is_no_server_and_a_port_or_a_route_makes_one():
     database, app = ContainerSpec(image="postgres"), ContainerSpec(image="app")
     assert classify({}, database, is_job=True).role is ServiceRole.ONE_TIME

@@ -84,6 +84,49 @@ def test_a_candidate_stores_its_own_vote_before_it_asks_others() -> None:
     assert all(isinstance(message, Vote) for message in ready.write.messages)
 
 
+def test_a_new_term_is_on_disk_before_any_message_names_it() -> None:
+    follower = core("b")
+    follower.step(Heartbeat("a", "b", 2, commit=1, round=7))
+    ready = follower.take_pending_work()
+    assert not ready.messages
+    assert ready.write is not None
+    assert ready.write.hard_state == HardState(2, "", 1)
+    assert ready.write.messages == (HeartbeatReply("b", "a", 2, round=7),)
+
+
+@pytest.mark.parametrize(
+    ("stored_term", "cause"),
+    [
+        pytest.param(1, Heartbeat("a", "b", 2, commit=1, round=6), id="a new term"),
+        pytest.param(2, Vote("a", "b", 2, False, 1, 1), id="a vote in the same term"),
+    ],
+)
+def test_messages_wait_while_a_term_or_a_vote_is_being_written(
+    stored_term: int, cause: Heartbeat | Vote
+) -> None:
+    follower = core("b", hard_state=HardState(stored_term, "", 1))
+    follower.step(cause)
+    write = follower.take_pending_work().write
+    assert write is not None
+    follower.step(Heartbeat("a", "b", 2, commit=1, round=7))
+    assert not follower.take_pending_work().messages
+    follower.on_persisted(write)
+    assert follower.take_pending_work().messages == (HeartbeatReply("b", "a", 2, round=7),)
+
+
+def test_once_the_term_is_on_disk_only_promises_wait_for_other_writes() -> None:
+    follower = core("b")
+    follower.step(Heartbeat("a", "b", 2, commit=1, round=6))
+    Cores(follower).work()
+    entries = (Entry(2, 2, EntryKind.DATA, b"x"),)
+    follower.step(Append("a", "b", 2, 1, 1, entries=entries, commit=1))
+    follower.step(Heartbeat("a", "b", 2, commit=1, round=7))
+    ready = follower.take_pending_work()
+    assert ready.messages == (HeartbeatReply("b", "a", 2, round=7),)
+    assert ready.write is not None
+    assert [type(message) for message in ready.write.messages] == [AppendReply]
+
+
 def test_a_member_votes_for_only_one_candidate_in_a_term() -> None:
     cores = Cores(core("c", hard_state=HardState(2, "a", 1)))
     cores["c"].step(Vote("b", "c", 2, False, 9, 2))
