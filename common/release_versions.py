@@ -7,7 +7,7 @@ from common.version import VERSION
 
 FIRST = "0.1.0"
 # The release before this one. No node of a cluster is older, and neither is `Cluster.release`.
-FLOOR = "0.6.0"
+FLOOR = "0.7.0"
 # The oldest release that the command works with. It does not rise with the floor: people upgrade
 # their command before their clusters, and their scripts have to keep working.
 OLDEST_DAEMON = "0.5.0"

@@ -60,8 +60,7 @@ class BackupTask(msgspec.Struct, frozen=True, kw_only=True):
     pause_s: float = 0.0  # SAVE: the longest pause of the volumes' writers; 0: they keep running
     task_ids: tuple[str, ...] = ()
     snapshot_ids: tuple[str, ...] = ()
-    # Always set. Without it, a node of 0.6.0 sends no `BackupResult.failure`.
-    has_new_managers: bool = False
+    has_new_managers: bool = False  # not used
     verify: bool = False  # SAVE and SAVE_CLUSTER: keep a snapshot only if it can be read back
     unstarted_task_ids: tuple[str, ...] = ()  # CHECK: only look whether the backup has their data
     data_subset: str = ""  # CHECK_REPOSITORY: also read this part of the data, such as "3/8"

@@ -77,7 +77,7 @@ class KeepImages(msgspec.Struct, frozen=True, kw_only=True, tag="keep-images"):
     """All images of which a node should keep a spare copy."""
 
     images: tuple[SpareImage, ...] = ()
-    # What the specs of all services name: a node keeps those that it has. None: a leader of 0.6.0
+    # What the specs of all services name: a node keeps those that it has.
     of_services: tuple[str, ...] | None = None
 
 

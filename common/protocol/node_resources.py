@@ -11,8 +11,7 @@ class TaskMemory(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     task_id: str
     service_id: str
     used: int
-    # Only nodes of 0.6.0 send these three, and only their leaders read them. Without a peak, such a
-    # leader lets no task wait for one, and updates by the present size.
+    # The next three are not used.
     peak: int = 0
     start_peak: int = 0
     is_warming_up: bool = False

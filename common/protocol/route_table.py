@@ -44,7 +44,7 @@ class Maintenance(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     digest: str  # of the token that status checks send
     allow: tuple[str, ...] = ()  # address ranges
-    # In place of `RouteEntry.servers`, because nodes of 0.6.0 read them here.
+    # In place of `RouteEntry.servers`, because released nodes read them here.
     servers: tuple[str, ...] = ()
 
 
@@ -66,8 +66,7 @@ class RouteEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     maintenance: Maintenance | None = None
     page: bytes = b""  # see `shoal.route.page`; only a service's first route with it carries it
     page_name: str = ""  # the same for the routes of a service that have the same page
-    # A leader of 0.6.0 sends the real entry in this field if the route has certain settings.
-    newer: "RouteEntry | None" = None
+    newer: "RouteEntry | None" = None  # not used
 
 
 class RouteChange(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,18 +1,19 @@
 """Finds the approvals of what was stored before release 0.7.0 began to note them. Does no I/O."""
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
 from common.model.access_control import Access, AccessRole
 from common.model.audit import caller_key
 from common.model.deployment import Deployment
-from common.model.stack_inputs import Approval, ContentOptions, EnvVariable, StackInputs
+from common.model.stack_inputs import Approval, ContentOptions, StackInputs
 from manager.access import approvals
 from manager.deployments import contents, history
 from manager.store.view import View
 
-_ANOTHER = "unknown:another holder"  # no caller has this name
+# Until its upgrade was finalized, 0.7.0 stored this author for values that a role had passed on.
+_ANOTHER = "unknown:another holder"
 
 
 def completed(view: View, stack: str, inputs: StackInputs) -> StackInputs:
@@ -36,17 +37,6 @@ def completed(view: View, stack: str, inputs: StackInputs) -> StackInputs:
         for stacks in _first_with_options(deployments, inputs.options):
             found.append(Approval(stacks=stacks, items=(approvals.OPTIONS,)))
     return replace(inputs, approvals=approvals.merged(found, marked))
-
-
-def without_author(inputs: StackInputs, items: Collection[str]) -> StackInputs:
-    """Keep `completed` from taking the sender for the author of `items`, which it has passed on."""
-
-    def line(one: EnvVariable) -> EnvVariable:
-        is_passed_on = one.stored_by and approvals.variable_item(one.name) in items
-        return replace(one, stored_by=_ANOTHER) if is_passed_on else one
-
-    files = (replace(file, variables=tuple(map(line, file.variables))) for file in inputs.files)
-    return replace(inputs, files=tuple(files))
 
 
 def _rights(view: View, deployments: Sequence[Deployment], author: str) -> set[tuple[str, ...]]:

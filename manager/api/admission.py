@@ -30,7 +30,7 @@ from common.model.task import (
     RestartPolicy,
 )
 from manager.api import restricted_images, validate
-from manager.deployments import contents, history, service_order, version_changes
+from manager.deployments import contents, history, service_order
 from manager.orchestrator import secret_versions
 from manager.queries import visibility
 from manager.queries.lookup import NotFoundWithSuggestion, find_network
@@ -115,8 +115,6 @@ def resolve_spec(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSp
     the proxy and its network.
     """
     old = view.get(Service, service_id)
-    validation.check_nodes_support(view, spec, old)
-    version_changes.check_label_supported(view, spec)
     validation.check_publish_label(spec, _earlier_specs(view, spec, service_id))
     validation.check_secrets_visible(view, spec, old)
     spec = secret_versions.with_current_versions(view, spec, service_id)

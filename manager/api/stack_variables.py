@@ -15,11 +15,9 @@ from common.model.access_control import (
 )
 from common.model.audit import sanitize_audit_text
 from common.model.caller_context import acting_as, current_caller, non_admin_caller
-from common.model.cluster import Cluster
 from common.model.service import Service
 from common.model.stack import Stack, StackObjectChange, StackSpec
 from common.model.stack_inputs import COPIED_FROM, StackInputs, changed_variable_names
-from common.release_versions import is_older
 from manager.access import approvals, earlier_approvals
 from manager.access.authorization import authorize_changes
 from manager.deployments import contents, history, removed_stacks, variable_origins
@@ -27,18 +25,14 @@ from manager.queries.stacks import stack_objects
 from manager.store.view import Tx, View
 
 _LISTED_NAMES_MAX = 10
-_APPROVALS = "0.7.0"  # the first release that stores them
 
 
 def inputs_to_store(view: View, old: Stack | None, spec: StackSpec) -> StackInputs | None:
     """Return the inputs of `spec`, with the marks and approvals that follow from its sender."""
     role, sent = non_admin_caller(), spec.inputs
     stored = old.inputs if old is not None else None
-    notes_approvals = not any(is_older(one.release, _APPROVALS) for one in view.all(Cluster))
     if sent is None:  # a client that knows no variables must not delete them
-        if stored is None and not (
-            role and notes_approvals and approvals.chosen_paths(spec.labels)
-        ):
+        if stored is None and not (role and approvals.chosen_paths(spec.labels)):
             return None
         sent = replace(stored or StackInputs(), template=None, shell={}, approvals=None)
     elif role is not None:  # a stored compose file keeps the limits of its author
@@ -54,11 +48,6 @@ def inputs_to_store(view: View, old: Stack | None, spec: StackSpec) -> StackInpu
         marked = approvals.marked_items(before) | changed
     marked &= values.keys()
     inputs = approvals.with_marks(sent, marked)
-    if not notes_approvals:
-        if role is not None and sent.approvals is None:
-            passed_on = changed & approvals.marked_items(sent)
-            inputs = earlier_approvals.without_author(inputs, passed_on)
-        return replace(inputs, approvals=None, untrusted_paths=())
     given = approvals.merged(approvals.after_change(before, sent, changed, role), marked)
     return replace(inputs, approvals=given if marked else None)
 

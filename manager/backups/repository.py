@@ -75,7 +75,6 @@ class RemoteRepository:
             repository=self.plan.kit.repository,
             cluster_id=self._cluster_id,
             plan_id=self.plan.id,
-            has_new_managers=True,
             **fields,
         )
         request = VolumeRequest(request_id="", action=BACKUPS, backup=task)

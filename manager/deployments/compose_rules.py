@@ -15,8 +15,8 @@ class ComposeRules(StackRules):
     def health_rule(self, view: View, task: Task) -> str:
         return choose_health_rule(view, task)
 
-    def keeps_volumes(self, view: View, task: Task, node_id: str) -> bool:
-        return kept_files.task_keeps_volumes(view, task, node_id)
+    def keeps_volumes(self, view: View, task: Task) -> bool:
+        return kept_files.task_keeps_volumes(view, task)
 
     def restarted_task(self, view: View, task: Task) -> Task | None:
         return kept_files.find_restarted_task(view, task)

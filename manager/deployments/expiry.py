@@ -17,7 +17,6 @@ from common.model.stack import NEVER, Stack, StackExpiry, StackSpec
 from common.model.volume import VolumeRecord, is_bind_record_name
 from manager.queries.stacks import stack_names
 from manager.specs import local_volumes
-from manager.store.node_version_checks import EXPIRY, check_manager_releases
 from manager.store.view import Tx, View
 from manager.volume_rules import consumers, records, stack_boundaries
 
@@ -53,7 +52,6 @@ def after_deployment(
         expiry = None  # it is that of an earlier stack with this name
     if expires:
         lifetime_s = _parse_lifetime(expires)
-        check_manager_releases(view, EXPIRY, "stacks that expire")
         if expiry is None and not is_new:
             raise Conflict(
                 f"stack {spec.name} cannot expire, because it was not created with --expires; "

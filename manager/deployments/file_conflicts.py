@@ -5,12 +5,10 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from common.errors import Conflict
 from common.model import project_mounts
 from common.model.audit import sanitize_audit_text
 from common.model.node import Node
 from common.model.project_mounts import (
-    EXTENDED_RELEASE,
     ConflictChoice,
     FileConflict,
     ProjectMount,
@@ -20,7 +18,6 @@ from common.model.secret import Secret
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.task import Task, TaskState
-from common.release_versions import is_older
 from manager.queries.stacks import stack_objects
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.view import View
@@ -160,8 +157,6 @@ def _choices(
     deployed = next((m for m in deployed_mounts if m.target == mount.target), None)
     earlier = deployed.choices if deployed else ()
     new = tuple(choice for choice in mount.choices if choice not in earlier and not is_rollback)
-    if service is not None and new:
-        _check_nodes(view, service)
     if service is None or deployed is None or archives.differ(deployed, mount):
         return new
     if new and not _has_reported(view, service):
@@ -188,16 +183,6 @@ def _ends_conflict(
         for conflict in conflicts
         if conflict.source == (mount.source or project_mounts.normalize_target(mount.target))
     )
-
-
-def _check_nodes(view: View, service: Service) -> None:
-    for task in _reporting_tasks(view, service):
-        node = view.get(Node, task.node_id)
-        if node is not None and is_older(node.description.engine.engine_version, EXTENDED_RELEASE):
-            raise Conflict(
-                f"--conflict needs release {EXTENDED_RELEASE} on {node.description.hostname}, "
-                f"which has the files of {service.spec.name}; install it there"
-            )
 
 
 def _mounts(spec: ServiceSpec) -> tuple[ProjectMount, ...]:

@@ -4,23 +4,19 @@ The choice is not part of the spec, so that it never makes a task outdated.
 """
 
 from common.health import health_rules
-from common.model.cluster import Cluster
 from common.model.deployment import Deployment
 from common.model.service import Service
 from common.model.task import Task
 from common.reason_codes import Reason
-from common.release_versions import is_older
 from common.volumes.service_kind import ServiceRole, classify_service
 from manager.specs import extensions
 from manager.store.view import View
-
-_RELEASE = "0.6.0"
 
 
 def choose_health_rule(view: View, task: Task) -> str:
     """Return the value of `Task.health_rule` for a task that gets its node."""
     service = view.get(Service, task.service_id) if task.stack else None
-    if service is None or any(is_older(c.release, _RELEASE) for c in view.all(Cluster)):
+    if service is None:
         return ""
     # Docker's clients make stacks, too, but no deployments.
     for deployment in reversed(view.find(Deployment, stack=task.stack)):

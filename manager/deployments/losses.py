@@ -84,6 +84,5 @@ def check_accepted(losses: Sequence[Loss], accepted: Collection[str]) -> None:
         texts[_NAMED_MAX:] = [f"and {len(texts) - _NAMED_MAX} more"]
     raise Conflict(
         "\n- ".join(["nothing was changed, because this needs confirmation:", *texts])
-        + f"\nRepeat the command with shoal {variable_losses.RELEASE} or later; it asks, or takes "
-        "--accept-losses"
+        + "\nRepeat the command with shoal 0.6.0 or later; it asks, or takes --accept-losses"
     )

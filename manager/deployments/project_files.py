@@ -16,7 +16,6 @@ from common.compose.stack_labels import MountDecision
 from common.errors import Conflict, Invalid
 from common.model import project_mounts
 from common.model.caller_context import current_caller, non_admin_caller
-from common.model.cluster import Cluster
 from common.model.deployment import SUCCEEDED, Loss
 from common.model.extension_labels import STACK
 from common.model.project_mounts import ARCHIVES, FILES_MAX, PARTS_MAX, ProjectFile, ProjectMount
@@ -24,13 +23,11 @@ from common.model.secret import Secret, SecretSpec
 from common.model.service import Service, ServiceSpec
 from common.model.stack import FileOrigins, SentForms, Stack, StackSpec
 from common.model.task import FileTarget, SecretReference
-from common.release_versions import is_older
 from manager.deployments import contents, file_conflicts, file_merge, history, renamed_paths
 from manager.deployments.file_merge import FileMerge, Files, MergedPath, PathChange, Sender
 from manager.queries.stacks import stack_objects
 from manager.store.view import View
 
-_ORIGINS_RELEASE = "0.6.0"  # the first that stores them
 _CHECKOUTS_MAX = 10  # whose forms are remembered
 
 
@@ -78,7 +75,7 @@ def complete(
         spec,
         services=tuple(_in_deployed_order(service, deployed) for service in services),
         checkout=None,
-        file_origins=_origins_to_store(view, origins, files.values()),
+        file_origins=_origins_to_store(origins, files.values()),
     )
     losses = {loss.id: loss for result in merged.values() for loss in result.losses}
     return spec, sorted(losses.values(), key=lambda loss: loss.subject)
@@ -382,11 +379,7 @@ def _origins_after_rollback(target: FileOrigins, current: FileOrigins) -> FileOr
     )
 
 
-def _origins_to_store(
-    view: View, origins: FileOrigins, archives: Iterable[Files]
-) -> FileOrigins | None:
-    if any(is_older(cluster.release, _ORIGINS_RELEASE) for cluster in view.all(Cluster)):
-        return None
+def _origins_to_store(origins: FileOrigins, archives: Iterable[Files]) -> FileOrigins:
     names = sorted({name for archive in archives for name in archive})
     in_git = set(origins.in_git)
     inherited = set(origins.inherited)

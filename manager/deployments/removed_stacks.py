@@ -9,15 +9,11 @@ from msgspec.structs import replace
 from common.model.audit import caller_key
 from common.model.base import Annotations
 from common.model.caller_context import non_admin_caller
-from common.model.cluster import Cluster
 from common.model.deployment import Deployment
 from common.model.stack import LeftoverVariables, Stack
 from common.model.stack_inputs import StackInputs
 from common.model.volume import VolumeRecord
-from common.release_versions import is_older
 from manager.store.view import Tx, View
-
-_RELEASE = "0.7.0"  # the first release that can store `Stack.leftover`
 
 
 def retire(tx: Tx, stack: Stack) -> None:
@@ -80,8 +76,6 @@ def _leftover_after_removal(view: View, stack: Stack) -> LeftoverVariables | Non
     name = stack.spec.name
     if stack.inputs is None or not _has_variables(stack.inputs):
         return _leftover(view, name)
-    if any(is_older(cluster.release, _RELEASE) for cluster in view.all(Cluster)):
-        return None
     if not _has_volumes(view, name):
         return None
     readers = {caller_key(past.via, past.by) for past in view.find(Deployment, stack=name)}

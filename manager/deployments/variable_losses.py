@@ -6,7 +6,6 @@ from msgspec.structs import replace
 
 from common.model.audit import caller_key
 from common.model.caller_context import current_caller, non_admin_caller
-from common.model.cluster import Cluster
 from common.model.deployment import VARIABLE, Loss
 from common.model.service import Service, ServiceSpec
 from common.model.stack import Stack, StackSpec
@@ -16,13 +15,10 @@ from common.model.stack_inputs import (
     StackInputs,
     variables_by_place,
 )
-from common.release_versions import is_older
 from manager.deployments import contents, history, removed_stacks, variable_origins
 from manager.deployments.variable_origins import Sending
 from manager.queries.stacks import stack_objects
 from manager.store.view import View
-
-RELEASE = "0.6.0"  # the first that stores origins and options
 
 
 def review_deployment(
@@ -55,8 +51,6 @@ def review_deployment(
     stored = stored or StackInputs()
     inputs = variable_origins.to_store(stored, sent, overwrite=overwrite)
     inputs = replace(inputs, options=inputs.options or stored.options)
-    if any(is_older(cluster.release, RELEASE) for cluster in view.all(Cluster)):
-        inputs = variable_origins.without_origins(inputs)
     return replace(spec, inputs=inputs), losses
 
 

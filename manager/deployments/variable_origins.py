@@ -103,7 +103,7 @@ def to_store(stored: StackInputs, sent: Sending, *, overwrite: bool) -> StackInp
 
 
 def without_origins(inputs: StackInputs) -> StackInputs:
-    """Return `inputs` with only the fields that release 0.5.0 knows."""
+    """Return `inputs` without its options, and without the sources and authors of its values."""
     files = []
     for file in inputs.files:
         lines = tuple(replace(line, source="", stored_by="") for line in file.variables)

@@ -14,7 +14,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from common.errors import Conflict
-from common.model.cluster import Cluster
 from common.model.deployment import DATA, Deployment, Loss
 from common.model.extension_labels import DATA_VERSION, STACK
 from common.model.service import Service, ServiceSpec
@@ -22,7 +21,6 @@ from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, Task, TaskState
 from common.model.volume import DatabaseFiles, VolumeRecord
 from common.reason_codes import Reason
-from common.release_versions import is_older
 from common.volumes import distributions, major_versions, service_kind
 from common.volumes.image_settings import ImageSettings
 from common.volumes.major_versions import MajorVersion
@@ -32,12 +30,9 @@ from manager.deployments.data_mounts import DataMount, locate_database
 from manager.queries import ephemeral_data
 from manager.queries.stacks import stack_objects
 from manager.specs import local_volumes
-from manager.store.node_version_checks import check_manager_releases
 from manager.store.view import Tx, View
 from manager.volume_rules import records
 
-_RELEASE = "0.6.0"  # earlier managers would drop `VolumeRecord.databases`
-_DISTRIBUTION_RELEASE = "0.7.0"
 _GUIDE = "docs/guides/stateful-services.md"
 _REINDEX = "reindexdb --all"
 _DUMPS = {
@@ -113,13 +108,6 @@ def unknown_images(view: View, stack: StackSpec) -> list[ServiceSpec]:
     return _Comparison(view, stack, {}).unknown_images()
 
 
-def check_label_supported(view: View, spec: ServiceSpec) -> None:
-    """Raise Conflict for a distribution in the label, at which 0.6.0 would ignore all labels."""
-    if "-" in spec.labels.get(DATA_VERSION, ""):
-        purpose = f"distributions in the label {DATA_VERSION}"
-        check_manager_releases(view, _DISTRIBUTION_RELEASE, purpose)
-
-
 def as_stack(view: View, spec: ServiceSpec) -> StackSpec | None:
     """Return a stack with only `spec`, to check one service; None if that is never checked."""
     name = spec.labels.get(STACK, "")
@@ -142,16 +130,12 @@ def recorded_databases(view: View, volume: str) -> list[DatabaseFiles]:
 
 def record_versions(tx: Tx, stack: str) -> None:
     """Store the versions of its databases with the volumes of `stack`, before that is removed."""
-    if any(is_older(cluster.release, _RELEASE) for cluster in tx.all(Cluster)):
-        return
     comparison = _Comparison(tx, StackSpec(name=stack), {})
-    is_known = not any(is_older(one.release, _DISTRIBUTION_RELEASE) for one in tx.all(Cluster))
     for name, databases in comparison.databases_by_volume().items():
         record = tx.get(VolumeRecord, name)
         if record is not None:
             stamped = (replace(files, generation=record.generation) for files in databases)
-            stored = (files if is_known else replace(files, distribution="") for files in stamped)
-            tx.put(replace(record, databases=tuple(stored)))
+            tx.put(replace(record, databases=tuple(stamped)))
 
 
 class _Comparison:

@@ -222,6 +222,5 @@ class NodeAdmission:
             trust=root_rotation.build_trust_update(view, node),
             ingress=node_status.ingress_network_name(view),
             revoked=revocation.revocation_list(view, self._now()),
-            takes_resources=True,
             release=VERSION,
         )

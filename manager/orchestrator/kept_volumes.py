@@ -92,7 +92,7 @@ def _fresh_volumes(view: View, service: Service) -> Iterator[AnonymousVolume]:
 
 
 def _keeps_volumes(view: View, service: Service) -> bool:
-    is_possible = kept_files.keeps_volumes(view, service.spec)
+    is_possible = kept_files.stays_with_files(service.spec)
     return is_possible and kept_files.is_from_compose_file(view, service)
 
 

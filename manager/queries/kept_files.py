@@ -4,18 +4,14 @@ Only services from a compose file do, which `Task.health_rule` also shows.
 """
 
 from common.model import extension_labels
-from common.model.cluster import Cluster
 from common.model.deployment import Deployment
 from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task
-from common.release_versions import is_older
 from common.volumes.service_kind import classify_service, classify_task
 from manager.queries import ephemeral_data
 from manager.specs.local_volumes import ANYWHERE
 from manager.store.view import View
-
-_RELEASE = "0.7.0"
 
 
 def is_from_compose_file(view: View, service: Service) -> bool:
@@ -30,24 +26,10 @@ def is_scratch(spec: ServiceSpec) -> bool:
     return spec.labels.get(extension_labels.VOLUMES) == ANYWHERE
 
 
-def keeps_volumes(view: View, spec: ServiceSpec) -> bool:
-    """Say whether the anonymous volumes of `spec` get names, and tie it to their node."""
-    if not stays_with_files(spec):
-        return False
-    return not any(is_older(cluster.release, _RELEASE) for cluster in view.all(Cluster))
-
-
-def is_capable(node: Node | None) -> bool:
-    """Say whether `node` hands the files of a task on to the next one."""
-    return node is not None and not is_older(node.description.engine.engine_version, _RELEASE)
-
-
-def task_keeps_volumes(view: View, task: Task, node_id: str) -> bool:
+def task_keeps_volumes(view: View, task: Task) -> bool:
     """Return the value of `Task.keeps_volumes` for a task from a compose file."""
     service = view.get(Service, task.service_id)
-    if service is None or not is_capable(view.get(Node, node_id)):
-        return False
-    return keeps_volumes(view, service.spec)
+    return service is not None and stays_with_files(service.spec)
 
 
 def find_restarted_task(view: View, task: Task) -> Task | None:
@@ -59,7 +41,7 @@ def find_restarted_task(view: View, task: Task) -> Task | None:
     service = view.get(Service, task.service_id)
     if last is None or service is None:
         return None
-    if not classify_task(last).is_stateful or not is_capable(view.get(Node, last.node_id)):
+    if not classify_task(last).is_stateful or view.get(Node, last.node_id) is None:
         return None
     is_restart = program(last) == program(task)
     return last if is_restart and is_from_compose_file(view, service) else None

@@ -23,10 +23,6 @@ from common.protocol.usage_history import RouteTraffic
 from manager.queries import visibility
 from manager.routes import proxy_service
 from manager.routes.listing import ServiceRoute, all_routes
-from manager.store.node_version_checks import (
-    MAINTENANCE_PAGES,
-    check_node_releases,
-)
 from manager.store.view import Tx, View
 
 CONFIRM_S = 15.0
@@ -107,11 +103,6 @@ def _no_route(view: View, host: str) -> NotFound:
         f"no route has the host {host[:260]!r}; name one without scheme, port or path, from: "
         "shoal route ls"
     )
-
-
-def check_releases(view: View) -> None:
-    """Raise Conflict unless all nodes can serve the pages."""
-    check_node_releases(view, MAINTENANCE_PAGES, "maintenance pages")
 
 
 def nodes_with_proxy(view: View) -> list[Node]:

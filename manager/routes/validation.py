@@ -2,7 +2,7 @@
 
 import functools
 import itertools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses
 
 from common.crypto import server_certificate
@@ -13,15 +13,9 @@ from common.model.secret import Secret
 from common.model.service import Service, ServiceSpec
 from common.protocol import route_options
 from manager.queries import visibility
-from manager.routes import error_page, maintenance, proxy_service, route_password
+from manager.routes import error_page, proxy_service, route_password
 from manager.routes.listing import ServiceRoute, certificate_secret, resolve_secret, service_routes
 from manager.specs import defaults
-from manager.store.node_version_checks import (
-    NAMED_ROUTES,
-    ROUTE_SETTINGS,
-    check_manager_releases,
-    check_node_releases,
-)
 from manager.store.view import View
 
 _FREE_PORTS = f"first remove all routes, and run: shoal service rm {proxy_network.PROXY}"
@@ -45,39 +39,6 @@ def check_routes(view: View, services: Sequence[Service]) -> None:
         _check_certificates(view, own)
     if proxy_service.find(view) is not None:
         _check_ports(view, services, has_routes=bool(own))
-
-
-def check_nodes_support(view: View, spec: ServiceSpec, old: Service | None) -> None:
-    """Raise Conflict if `spec` asks of routes what a manager or node is too old for.
-
-    An old node that joins later blocks no update. It refuses the requests of such routes.
-    """
-    old_labels = old.spec.labels if old is not None else {}
-    added = spec.labels.keys() - old_labels.keys()
-    if extension_labels.ROUTE_PAGE in added:
-        maintenance.check_releases(view)
-    for label in route_options.SETTING_LABELS:
-        feature = f"routes with the label {label}"
-        if label in added:
-            check_node_releases(view, ROUTE_SETTINGS, feature)
-        elif label in spec.labels:
-            check_manager_releases(view, ROUTE_SETTINGS, feature)
-    if feature := _newer_form(spec.labels):
-        check = check_manager_releases if _newer_form(old_labels) else check_node_releases
-        check(view, NAMED_ROUTES, feature)
-
-
-def _newer_form(labels: Mapping[str, str]) -> str:
-    """Say what release 0.6.0 cannot read in these labels, or return "".
-
-    Its managers would ignore all labels of the service, and its nodes would check no new task.
-    """
-    listed = labels.get(extension_labels.ROUTE, "")
-    if "=" in listed:
-        return "named routes"
-    hosts = f"{listed},{labels.get(extension_labels.ROUTE_REDIRECT, '')}".split(",")
-    is_ascii = all(host.strip().isascii() for host in hosts)
-    return "" if is_ascii else "routes with international names, unless written with xn--,"
 
 
 def idle_publish_label(spec: ServiceSpec) -> str | None:

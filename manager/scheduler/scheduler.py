@@ -395,7 +395,7 @@ class Scheduler:
                 assigned_generic_resources=claimed,
                 new_directories=missing_bind_sources.directories_to_create(tx, task, id),
                 health_rule=health_rule,
-                keeps_volumes=bool(health_rule) and self._stacks.keeps_volumes(tx, task, id),
+                keeps_volumes=bool(health_rule) and self._stacks.keeps_volumes(tx, task),
                 awaited_ports=choose_awaited_ports(tx, task),
             )
         return found
@@ -518,7 +518,7 @@ class Scheduler:
             volumes=volumes,
             new_directories=missing_bind_sources.directories_to_create(tx, task, node_id),
             health_rule=health_rule,
-            keeps_volumes=bool(health_rule) and self._stacks.keeps_volumes(tx, task, node_id),
+            keeps_volumes=bool(health_rule) and self._stacks.keeps_volumes(tx, task),
             awaited_ports=choose_awaited_ports(tx, task),
         )
 

@@ -14,7 +14,7 @@ class StackRules:
         """Return the value of `Task.health_rule` for a task that gets its node."""
         return ""
 
-    def keeps_volumes(self, view: View, task: Task, node_id: str) -> bool:
+    def keeps_volumes(self, view: View, task: Task) -> bool:
         """Return the value of `Task.keeps_volumes` for a task that has a health rule."""
         return False
 

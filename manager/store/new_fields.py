@@ -9,59 +9,22 @@ switches the cluster to a later release.
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-import msgspec
-
 from common.errors import Conflict, ShoalError
-from common.model.access_control import Access
 from common.model.base import Object
 from common.model.cluster import Cluster
 from common.model.extension_labels import UPGRADE
 from common.model.node import Node, Role
-from common.model.service import Service
-from common.model.stack import Stack
-from common.model.task import Task
-from common.model.volume import VolumeRecord
 from common.release_versions import is_older
 from common.version import VERSION
+from manager.store.release_gates import GATES, Gate
 
 # The release as which a cluster works once its upgrade is finalized.
-NEWEST = "0.7.0"
+NEWEST = "0.8.0"
 
 # Possible values of the label shoal.upgrade.
 AUTO, HOLD, FINISH = "auto", "hold", "finish"
-# The release that FINISH is meant for. Leaders with 0.6.0 refuse unknown labels below `shoal.`.
+# The release that FINISH is meant for. Its name is stored, so it keeps the prefix `x-`.
 FINISH_FOR = "x-shoal.finish_for"
-
-
-class NewField(msgspec.Struct, frozen=True):
-    """A stored field that the release before does not have. `path` has dots between structs.
-
-    If the field is not used, its value is empty, 0 or None. `purpose` describes the use of the
-    field for error messages, in the plural.
-    """
-
-    path: str
-    release: str
-    purpose: str
-
-
-NEW_FIELDS: dict[type[Object], tuple[NewField, ...]] = {
-    Access: (NewField("env_from", "0.7.0", "roles with --env-from"),),
-    Stack: (
-        NewField("inputs.approvals", "0.7.0", "approvals of stored values"),
-        NewField("inputs.untrusted_paths", "0.7.0", "approvals of paths"),
-        NewField("leftover", "0.7.0", "the variables of removed stacks"),
-        NewField("inputs.build_digests", "0.7.0", "records of build arguments"),
-        NewField("inputs.build_variables", "0.7.0", "records of the variables of builds"),
-    ),
-    VolumeRecord: (
-        NewField("databases.distribution", "0.7.0", "the distributions of databases' files"),
-        NewField("copies.measured_at", "0.7.0", "the times of volumes' sizes"),
-        NewField("anonymous_path", "0.7.0", "kept anonymous volumes"),
-    ),
-    Service: (NewField("anonymous_volumes", "0.7.0", "kept anonymous volumes"),),
-    Task: (NewField("keeps_volumes", "0.7.0", "kept anonymous volumes"),),
-}
 
 
 class ClusterTooNew(ShoalError):
@@ -95,9 +58,9 @@ def check_fields_supported(
     cluster = object if isinstance(object, Cluster) else next(iter(clusters), None)
     if cluster is None or not is_older(cluster.release, NEWEST):
         return
-    for field in newer_fields(object, cluster.release):
+    for gate in newer_features(object, cluster.release):
         raise Conflict(
-            f"{field.purpose} need release {field.release} on all managers, but the cluster still "
+            f"{gate.purpose} need release {gate.release} on all managers, but the cluster still "
             f"works as release {cluster.release}: {upgrade_blocker(cluster, nodes)}"
         )
 
@@ -134,11 +97,12 @@ def outdated_managers(nodes: Iterable[Node]) -> list[str]:
     )
 
 
-def newer_fields(object: Object, release: str) -> Iterator[NewField]:
-    """Yield the fields that `object` uses and that were added after `release`."""
-    for field in NEW_FIELDS.get(type(object), ()):
-        if is_older(release, field.release) and any(_values(object, field.path.split("."))):
-            yield field
+def newer_features(object: Object, release: str) -> Iterator[Gate]:
+    """Yield the gate of each field that `object` uses and that was added after `release`."""
+    for gate in GATES.values():
+        for path in gate.fields.get(type(object), ()):
+            if is_older(release, gate.release) and any(_values(object, path.split("."))):
+                yield gate
 
 
 def _values(value: Any, path: list[str]) -> Iterator[Any]:

@@ -23,7 +23,7 @@ from manager.store.change import (
     encode_put,
     encode_update,
 )
-from manager.store.new_fields import NEW_FIELDS
+from manager.store.release_gates import GATED_KINDS
 from manager.store.tables import BY_TYPE, Tables
 
 ENTRY_BYTES_MAX = 1_500_000  # a log entry with this many bytes accepts no further transactions
@@ -142,7 +142,7 @@ class Tx(View):
         if old == object:
             return object
         self._check_name(object, old)
-        if type(object) in NEW_FIELDS:
+        if type(object) in GATED_KINDS:
             new_fields.check_fields_supported(object, self.all(Cluster), self.all(Node))
         if old is not None:
             created_at = old.created_at

@@ -9,10 +9,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from common.errors import ShoalError, describe_error
-from common.model.cluster import Cluster
 from common.model.volume import CopyState, VolumeRecord, original_volume_name
 from common.protocol.local_volumes import LIST, LocalVolume, VolumeRequest
-from common.release_versions import is_older
 from manager.control.chunked_iteration import STEP
 from manager.queries import nodes
 from manager.store.store import Store, Tx, View
@@ -29,7 +27,6 @@ BY_NAME_MAX = 4  # for more volumes, a node is asked to measure all that it has
 # A new copy grows fastest. Later the pauses double, because measuring reads every directory.
 FIRST_PAUSE_S, PAUSE_MAX_S = 30.0, 3600.0
 PAUSE_S = 1.0  # changes within this time lead to one round of questions
-_DATED_RELEASE = "0.7.0"  # earlier managers would drop `VolumeCopy.measured_at`
 
 Key = tuple[str, str, CopyState]  # node id, name and state: a new state is a reason to measure
 Measured = dict[tuple[str, str], LocalVolume]  # by node id and name
@@ -161,8 +158,6 @@ class VolumeSizeRecorder:
 
 def _store_some(left: list[tuple[str, LocalVolume]], tx: Tx) -> None:
     """Take as many measurements out of `left` as the transaction has room for."""
-    is_dated = not any(is_older(cluster.release, _DATED_RELEASE) for cluster in tx.all(Cluster))
-    measured_at = tx.now if is_dated else None
     while left and not tx.is_full:
         node_id, found = left.pop()
         record = tx.get(VolumeRecord, found.name)
@@ -173,4 +168,4 @@ def _store_some(left: list[tuple[str, LocalVolume]], tx: Tx) -> None:
         ):
             measured = replace(copy, size=found.size, changed_at=found.changed_at)
             if measured != copy or copy.measured_at is None:  # an idle cluster writes nothing
-                tx.put(records.with_copy(record, replace(measured, measured_at=measured_at)))
+                tx.put(records.with_copy(record, replace(measured, measured_at=tx.now)))

@@ -70,7 +70,6 @@ class RouteTable:
 
 
 def _for_this_node(route: RouteEntry) -> RouteEntry:
-    route = route.newer or route
     if route.maintenance is not None:
         route = replace(route, servers=route.maintenance.servers)
     if route.releases:

@@ -6,7 +6,6 @@ The rules are in `manager/queries/ephemeral_data.py` and `manager/deployments/fi
 import asyncio
 from collections.abc import Iterable
 
-from common.model.node import Node
 from common.model.service import Service
 from common.model.stack import StackSpec
 from common.model.task import Task
@@ -24,7 +23,6 @@ async def warnings_before_start(
 
     view = leading_manager(daemon).store.view()
     specs = list(filter(ephemeral_data.may_hold_data, stack.services))
-    is_capable = is_deployment and all(map(kept_files.is_capable, view.all(Node)))
     exact = {}
     earlier = {}
     for spec in specs:
@@ -43,7 +41,7 @@ async def warnings_before_start(
         settings = exact[spec.name] or images.get(image) or earlier[spec.name]
         deployed = next(iter(view.find(Service, name=spec.name)), None)
         service = Service(id="", spec=local_volumes.with_kept_volumes(spec, deployed))
-        is_kept = is_capable and kept_files.keeps_volumes(view, spec)
+        is_kept = is_deployment and kept_files.stays_with_files(spec)
         warnings += ephemeral_data.deployment_warnings(service, settings, keeps_volumes=is_kept)
     return warnings
 

@@ -18,13 +18,12 @@ from manager.cluster_upgrade import WAIT, ClusterUpgrader, floor_warnings, raise
 from manager.store import snapshot_codec
 from manager.store.change import decode_entry, encode_entry, encode_put
 from manager.store.new_fields import (
-    NEW_FIELDS,
     NEWEST,
     ClusterTooNew,
-    NewField,
-    newer_fields,
+    newer_features,
     with_finish_limited,
 )
+from manager.store.release_gates import GATES, Gate
 from manager.store.store import Store
 from manager.store.tables import KINDS
 from tests.support import build
@@ -39,7 +38,8 @@ MINUTE = dt.timedelta(minutes=1)
 @pytest.fixture
 def new_hostname(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let `Service.hostname` count as new, because a release may have no new field."""
-    monkeypatch.setitem(NEW_FIELDS, Service, (NewField("hostname", NEWEST, "host names"),))
+    monkeypatch.setitem(GATES, "hostname", Gate(NEWEST, "host names", {Service: ("hostname",)}))
+    monkeypatch.setattr("manager.store.view.GATED_KINDS", {Service})
 
 
 def manager(name: str, release: str, role: Role = Role.MANAGER) -> Node:
@@ -177,31 +177,27 @@ def test_the_cluster_is_the_first_object_of_a_snapshot() -> None:
 
 
 # New fields that are missing only for a moment, or do no harm if they are: (kind, path).
-WRITTEN_AGAIN = {
-    ("task", "IsPreview"),  # only the copy of a task that its node gets has it
-    ("task", "Status.AnonymousVolumes"),
-    ("task", "Status.ListeningPorts"),
-    ("task", "AwaitedPorts"),  # without it, a task starts as in the release before
-}
+WRITTEN_AGAIN: set[tuple[str, str]] = set()
 
 
-def test_every_field_that_the_release_before_lacks_is_in_new_fields() -> None:
+def test_every_field_that_the_release_before_lacks_has_a_gate() -> None:
     released = msgspec.json.decode((RELEASES / f"{FLOOR}.json").read_bytes())
     present = describe({f"{kind.name} in the store": kind.type for kind in KINDS})
     new, listed = set(), set()
     for kind in KINDS:
+        gated = {path for gate in GATES.values() for path in gate.fields.get(kind.type, ())}
         if f"{kind.name} in the store" not in released["formats"]:
             # A new kind is refused as a whole, by a field that each of its objects has.
             required = {field.name for field in msgspec.structs.fields(kind.type) if field.required}
-            assert required & {field.path for field in NEW_FIELDS[kind.type]}
+            assert required & gated
             continue
         types = (
             document["formats"][f"{kind.name} in the store"] for document in (released, present)
         )
         new |= {(kind.name, path) for path in added(released, present, *types)}
-        for field in NEW_FIELDS.get(kind.type, ()):
+        for field in gated:
             # The field is new with the first of its parents that is new.
-            parts = [docker_field_name(part) for part in field.path.split(".")]
+            parts = [docker_field_name(part) for part in field.split(".")]
             paths = [".".join(parts[:count]) for count in range(1, len(parts) + 1)]
             listed.add((kind.name, next((p for p in paths if (kind.name, p) in new), paths[-1])))
     assert new == listed | WRITTEN_AGAIN
@@ -243,4 +239,4 @@ def test_new_fields_of_nested_structs_are_found() -> None:
 
 @pytest.mark.usefixtures("new_hostname")
 def test_unused_new_fields_need_no_upgrade() -> None:
-    assert not list(newer_fields(build.service("web"), FLOOR))
+    assert not list(newer_features(build.service("web"), FLOOR))

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from cli.project_paths.conflict_choices import apply_conflict_choices
 from common.compose.swarm_ignored_keys import DeployedStack
-from common.errors import Conflict, Invalid
+from common.errors import Invalid
 from common.model import project_mounts
 from common.model.project_mounts import (
     ConflictChoice,
@@ -41,17 +41,13 @@ def stack(*choices, file=FILE):
     return StackSpec(name="s", services=(service.spec,), secrets=(secret,))
 
 
-def node(release):
-    made = build.node("n", id="n")
-    engine = replace(made.description.engine, engine_version=release)
-    return replace(made, description=replace(made.description, engine=engine))
-
-
-async def run(world, spec, *kept, release="0.6.0", state=TaskState.RUNNING):
+async def run(world, spec, *kept, state=TaskState.RUNNING):
     await world.api.stacks.deploy(spec)
     [service] = world.store.view().all(Service)
     status = TaskStatus(state=state, kept_files=kept)
-    await world.put(node(release), replace(build.task(service), node_id="n", status=status))
+    await world.put(
+        build.node("n", id="n"), replace(build.task(service), node_id="n", status=status)
+    )
 
 
 def carried(world, spec, is_rollback=False):
@@ -76,12 +72,6 @@ async def test_a_choice_replaces_tasks_only_once(world):
     assert carried(world, stack(file=edited)).choices == ()
     assert carried(world, stack(again, file=edited)).choices == (again,)
     assert carried(world, stack(again, file=edited), is_rollback=True).choices == ()
-
-
-async def test_a_node_that_would_ignore_a_choice_is_named(world):
-    await run(world, stack(), "/config/users.yml", release="0.5.0")
-    with pytest.raises(Conflict, match=r"--conflict needs release 0\.6\.0 on n"):
-        carried(world, stack(CHOICE))
 
 
 @pytest.mark.parametrize(

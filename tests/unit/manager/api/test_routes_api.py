@@ -11,7 +11,7 @@ from common.errors import Conflict, Invalid, ShoalError
 from common.generic_resources import discrete_resource
 from common.model.mounts import Mount
 from common.model.network import ENCRYPTED, Network
-from common.model.node import EngineDescription, NodeDescription
+from common.model.node import NodeDescription
 from common.model.proxy_network import NETWORK_ID, NETWORK_NAME, PROXY
 from common.model.route_label import parse
 from common.model.secret import SecretSpec
@@ -251,47 +251,6 @@ async def test_a_wildcard_keeps_its_names_and_is_never_ordered(world: World) -> 
     assert hosts == ["a.test", "deeper.y.a.test", "www.a.test", "x.a.test"]
 
 
-async def test_newer_routes_wait_for_all_nodes(world: World) -> None:
-    spec = with_options("web", "a.test:80", allow="10.0.0.0/8")
-    services = world.api.services
-    node = build.node("n1")
-    old = replace(node.description, engine=EngineDescription(engine_version="0.5.0"))
-    web = await services.create(spec)
-    await world.put(replace(node, description=old))
-    web = await services.update("web", web.version.index, web.spec)
-    web = await services.update("web", web.version.index, routed("web", "a.test:80"))
-    with pytest.raises(Conflict, match=r"install release 0\.6\.0 on n1"):
-        await services.update("web", web.version.index, spec)
-    [cluster] = world.store.view().find(type(build.cluster()))
-    await world.put(replace(cluster, release="0.5.0"))
-    with pytest.raises(Conflict, match=r"need release 0\.6\.0 on all managers"):
-        await services.update("web", web.version.index, spec)
-    await services.update("web", web.version.index, routed("web", "b.test:80"))
-
-
-@pytest.mark.parametrize(
-    "spec",
-    [
-        named({"admin.allow": "::1"}),
-        routed("t_a", "bücher.test:80"),
-        named({"redirect": "bücher.test"}, "c.test:80"),
-    ],
-)
-async def test_new_forms_wait_for_all_nodes(world: World, spec: ServiceSpec) -> None:
-    services, node = world.api.services, build.node("n1")
-    old = replace(node.description, engine=EngineDescription(engine_version="0.6.0"))
-    made = await services.create(spec)
-    await world.put(replace(node, description=old))
-    made = await services.update("t_a", made.version.index, made.spec)
-    before = named({"allow": "::1"}, "xn--bcher-kva.test:80,\xa0c.test:80")
-    made = await services.update("t_a", made.version.index, before)
-    with pytest.raises(Conflict, match=r"install release 0\.7\.0 on n1"):
-        await services.update("t_a", made.version.index, spec)
-    await services.remove("t_a")
-    with pytest.raises(Conflict, match=r"install release 0\.7\.0 on n1"):
-        await world.api.stacks.deploy(StackSpec(name="t", services=(spec,)))
-
-
 @pytest.mark.parametrize(
     ("route", "options"),
     [
@@ -319,16 +278,6 @@ async def test_the_list_shows_the_options_of_each_route(world: World) -> None:
     assert admin.options == {"log": "on", "allow": "off", "protocol": "grpc"}
     assert (admin.check, admin.group) == ("off", "admin")
     assert "shoal.route.admin.check" in admin.if_intended(has_stack=False)
-
-
-async def test_allowed_addresses_wait_for_all_nodes(world: World) -> None:
-    [cluster] = world.store.view().find(type(build.cluster()))
-    await world.put(replace(cluster, release="0.6.0"))
-    node = build.node("n1")
-    old = replace(node.description, engine=EngineDescription(engine_version="0.5.0"))
-    await world.put(replace(node, description=old))
-    with pytest.raises(Conflict, match=r"shoal\.route\.allow need .* 0\.6\.0 on n1"):
-        await world.api.services.create(with_options("web", "a.test:80", allow="10.0.0.0/8"))
 
 
 async def test_the_addresses_of_published_ports_do_not_pass_for_those_of_a_route(

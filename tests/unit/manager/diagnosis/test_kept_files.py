@@ -114,16 +114,19 @@ async def test_an_images_volume_outlasts_a_release_without_it_and_a_lost_node(cl
     assert cluster.task().node_id == first.node_id
 
 
-async def test_the_volume_of_a_running_task_is_kept_once_the_upgrade_is_finalized(cluster):
+async def test_the_volume_of_a_running_task_is_kept_after_an_upgrade(cluster):
     async def work_as(release):
         [stored] = cluster.store.view().find(ClusterObject)
         await cluster.put(replace(stored, release=release))
 
     await work_as(FLOOR)
-    await cluster.deploy("image: 'postgres:17'")
-    first = cluster.task()
-    assert not cluster.volumes()
-    assert "loses the files" in str(await cluster.problems("s"))
+    with pytest.MonkeyPatch.context() as earlier:
+        # Releases up to 0.6.0 have kept no volume.
+        earlier.setattr("manager.queries.kept_files.stays_with_files", lambda _: False)
+        await cluster.deploy("image: 'postgres:17'")
+        first = cluster.task()
+        assert not cluster.volumes()
+        assert "loses the files" in str(await cluster.problems("s"))
 
     await work_as(VERSION)
     assert cluster.volumes() == {DATA: f"of-{first.id}"}

@@ -9,7 +9,6 @@ from common.errors import Conflict, Unavailable
 from common.ids import IdGenerator
 from common.model.backups import Repository
 from common.model.mounts import Mount
-from common.model.node import EngineDescription, NodeDescription
 from common.model.task import ContainerSpec, TaskSpec
 from common.protocol.backups import RESTORE, BackupTask
 from common.protocol.dispatcher import LogEnd
@@ -24,7 +23,6 @@ from common.protocol.local_volumes import (
 )
 from manager.dispatcher.requests.pending import PendingRequests
 from manager.dispatcher.requests.volume_requests import VolumeRequests
-from manager.store.node_version_checks import require_min_release
 from manager.volume_operations.node_volumes import services_using_volume
 from tests.support import build
 from tests.support.fakes.memory_proposer import memory_store
@@ -138,12 +136,3 @@ async def test_services_that_use_a_volume_of_a_node_are_found() -> None:
         await store.update(lambda tx, made=(service, task): [tx.put(one) for one in made])
     assert services_using_volume(store.view(), build.node("n1"), "data") == ("db",)
     assert services_using_volume(store.view(), build.node("n2"), "data") == ()
-
-
-def test_a_node_with_an_old_release_is_refused_with_the_needed_release() -> None:
-    engine = EngineDescription(engine_version="0.5.0")
-    node = build.node("n1")
-    node = type(node)(id="n1", description=NodeDescription(hostname="m1", engine=engine))
-    with pytest.raises(Conflict, match=r"install release 0\.6\.0 on m1 first"):
-        require_min_release(node, "0.6.0")
-    require_min_release(node, "0.5.0")

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from cli.client.errors import ApiError
 from common.compose import env_files
 from common.model.access_control import AccessRole, Caller
-from common.model.cluster import Cluster
 from common.model.deployment import RUNNING, Deployment
 from common.model.node import Node, VolumeInventory
 from common.model.service import Service
@@ -232,12 +231,6 @@ def test_a_deployment_delays_the_expiry_but_not_for_ever(team):
     counted = replace(stack, expiry=replace(stack.expiry, left_s=0))
     assert not is_due(view, counted, stack.expiry.at + dt.timedelta(hours=20))
     assert is_due(view, counted, stack.expiry.at + dt.timedelta(days=1))
-
-
-def test_an_expiry_waits_for_the_upgrade_of_all_managers(team):
-    team.change(Cluster, lambda cluster: replace(cluster, release="0.5.0"))
-    assert "0.6.0" in team.run(PREVIEW, env=SHELL, fails=True)
-    assert not team.store.view().find(Stack, name="pr-1")
 
 
 def test_the_stacks_of_a_pattern_share_their_limits(team):

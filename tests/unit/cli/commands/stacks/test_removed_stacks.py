@@ -6,7 +6,6 @@ import functools
 import pytest
 from msgspec.structs import replace
 
-from common.model.cluster import Cluster
 from common.model.deployment import Deployment
 from common.model.network import Network
 from common.model.node import Node, VolumeInventory
@@ -136,12 +135,6 @@ def test_the_variables_go_with_the_last_own_volume(team, left):
     team.change(VolumeRecord, lambda record: replace(record, **left))
     assert "not found" in team.run("stack env ls s", fails=True)
     collect(team)
-    assert not team.store.view().find(Stack)
-
-
-def test_nothing_stays_while_a_manager_may_not_know_the_field(team):
-    team.change(Cluster, lambda cluster: replace(cluster, release="0.6.0"))
-    assert "variables stay" not in remove(team)
     assert not team.store.view().find(Stack)
 
 

@@ -6,13 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.access_control import common_stacks
-from common.model.cluster import Cluster
 from common.model.network import Network
 from common.model.node import Node, VolumeInventory
 from common.model.secret import Secret
 from common.model.service import Service
 from common.model.stack import Stack
 from common.model.volume import CopyState, VolumeCopy, VolumeRecord
+from manager.api import stack_variables
 from tests.support.team import running_team
 
 STACKS = {"ci": ["s", "shop"], "ci-2": ["shop", "s"], "pr": ["s", "pr-*"], "dev": ["s"]}
@@ -50,15 +50,18 @@ def refusal(team, line="stack deploy s"):
     return said
 
 
-@pytest.fixture(params=["0.6.0", "upgraded", "0.7.0"])
-def upgrade(team, request):
-    """Let the cluster work as a release. The result finishes the upgrade, in one of the cases."""
+@pytest.fixture(params=["0.6.0", "present"])
+def upgrade(request):
+    """Store values as a release does, until the result is called. 0.6.0 stores no approvals."""
+    inputs_to_store = stack_variables.inputs_to_store
 
-    def work_as(release):
-        team.change(Cluster, lambda cluster: replace(cluster, release=release))
+    def without_approvals(*arguments):
+        return replace(inputs_to_store(*arguments), approvals=None, untrusted_paths=())
 
-    work_as("0.7.0" if request.param == "0.7.0" else "0.6.0")
-    return lambda: work_as("0.6.0" if request.param == "0.6.0" else "0.7.0")
+    with pytest.MonkeyPatch.context() as earlier:
+        if request.param == "0.6.0":
+            earlier.setattr(stack_variables, "inputs_to_store", without_approvals)
+        yield earlier.undo
 
 
 @pytest.mark.parametrize(

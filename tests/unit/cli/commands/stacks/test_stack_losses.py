@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from cli.client.errors import ApiError
 from common.model.base import to_builtins
-from common.model.cluster import Cluster
 from common.model.deployment import Deployment
 from common.model.secret import Secret
 from common.model.service import Service
@@ -371,15 +370,6 @@ def test_ci_does_not_choose_the_files_of_an_admin(team):
     assert "-f other.yaml --profile tools, which needs" in team.run("stack deploy", fails=True)
     team.run("stack deploy --trust-env")
     team.run("stack deploy")
-
-
-def test_a_cluster_that_works_as_release_5_stores_no_origins_but_guards_them(team):
-    team.change(Cluster, lambda cluster: replace(cluster, release="0.5.0"))
-    team.run("stack deploy -f compose.yaml")
-    inputs = team.store.view().find(Stack)[0].inputs
-    assert inputs == without_origins(inputs)
-    team.enter("bob", {"compose.yaml": COMPOSE, ".env": "PASSWORD=dev"})
-    team.run("stack deploy", fails=True)
 
 
 @pytest.mark.parametrize("route", ["", "/deployments"])

@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from cli.client.errors import ApiError
 from common.health import health_rules
-from common.model.cluster import Cluster
 from common.model.deployment import FAILED, Deployment
 from common.model.network import Network
 from common.model.service import Service
@@ -243,14 +242,6 @@ def test_only_a_known_change_of_the_order_is_refused(team, old, old_env, new, ne
     stack = version_changes.as_stack(view, spec)
     texts = version_changes.refusals(view, stack, {new: ImageSettings(env=new_env)})
     assert bool(texts) == is_refused
-
-
-def test_the_label_names_a_distribution_only_once_all_managers_read_that(team):
-    team.change(Cluster, lambda cluster: replace(cluster, release="0.6.0"))
-    write(team, "postgres:17-alpine", labels={"shoal.data_version": "17-alpine"})
-    assert "need release 0.7.0" in team.run("stack deploy", fails=True)
-    write(team, "postgres:17-alpine", labels={"shoal.data_version": "17"})
-    team.run("stack deploy")
 
 
 def test_a_database_that_sorts_by_bytes_may_change_its_c_library(team):

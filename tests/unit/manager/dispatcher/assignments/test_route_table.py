@@ -97,20 +97,6 @@ def test_only_nodes_with_a_proxy_get_the_table_and_it_matches_the_store(seed: in
             }
 
 
-def test_a_node_reads_the_wrapped_entry_of_an_earlier_leader() -> None:
-    web = service("web", "a.test/api:80")
-    labels = {**web.spec.labels, "shoal.route.allow": "192.0.2.1"}
-    web = replace(web, spec=replace(web.spec, labels=labels))
-    leader, table = route_table.RouteTable(lambda _: [task(web, 1, "n1")]), RouteTable()
-    leader.observe(web, removed=False)
-    sent = leader.pop_change()
-    assert sent is not None
-    [entry] = sent.routes["web"]
-    wrapped = replace(entry, servers=(), newer=entry)
-    table.apply(replace(sent, routes={"web": (wrapped,)}))
-    assert table.desired_routes({}).routes[0].servers == ("10.0.0.1:80",)
-
-
 @pytest.mark.parametrize("leaving", [False, True])
 @pytest.mark.parametrize(
     ("updates", "port"),

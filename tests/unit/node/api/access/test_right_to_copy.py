@@ -4,25 +4,15 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from common.errors import Conflict, Invalid
+from common.errors import Invalid
 from common.model.access_control import AccessCreate, AccessRole
 from common.model.base import to_builtins
-from common.model.cluster import Cluster
 
 ASKED = AccessCreate(name="pr", role=AccessRole.DEPLOY, stacks=("pr-*",), env_from=("shop",))
 
 
-async def test_it_waits_for_the_upgrade_and_is_no_stack_of_the_role(api):
-    def work_as(release):
-        return api.store.update(
-            lambda tx: [tx.put(replace(one, release=release)) for one in tx.find(Cluster)]
-        )
-
+async def test_it_is_no_stack_of_the_role(api):
     accesses = api.daemon.manager.api.accesses
-    await work_as("0.6.0")
-    with pytest.raises(Conflict, match=r"--env-from need release 0\.7\.0"):
-        await accesses.add(ASKED)
-    await work_as("0.7.0")
     access, _, _ = await accesses.add(ASKED)
     known = to_builtins(access)
     assert known.pop("EnvFrom") == ("shop",)

@@ -7,12 +7,10 @@ from urllib.parse import quote
 import pytest
 from msgspec.structs import replace
 
-from common.model.cluster import Cluster
-from common.model.node import EngineDescription, Node, NodeState
+from common.model.node import NodeState
 from common.model.secret import Config, ConfigSpec
 from common.model.service import RouteMaintenance, Service
 from common.protocol.usage_history import RouteTraffic
-from common.version import VERSION
 from manager.routes import maintenance
 from manager.routes.error_page import PAGE_BYTES_MAX
 from tests.support import build
@@ -20,29 +18,16 @@ from tests.support import build
 PATH = "/shoal/routes/shop.test/maintenance"
 
 
-async def set_releases(api, nodes: str) -> None:
-    def write(tx) -> None:
-        for cluster in tx.find(Cluster):
-            tx.put(replace(cluster, release=max(nodes, "0.6.0")))
-        for node in tx.find(Node):
-            engine = EngineDescription(engine_version=nodes)
-            tx.put(replace(node, description=replace(node.description, engine=engine)))
-
-    await api.store.update(write)
-
-
 async def read_nothing(nodes):
     return {}
 
 
 @pytest.fixture(autouse=True)
-async def _upgraded(api) -> None:
-    await set_releases(api, "0.6.0")
+def _no_counters(api) -> None:
     api.daemon.manager.route_counters = read_nothing
 
 
 async def set_route(api, text: str) -> None:
-    await set_releases(api, VERSION)
     service = await api.admin("GET", "/services/shop_web")
     service["Spec"]["Labels"]["shoal.route"] = text
     path = f"/services/shop_web/update?version={service['Version']['Index']}"
@@ -126,7 +111,6 @@ async def test_a_page_is_a_small_text_of_the_same_stack(api, label):
         return await api.call("deploy", "POST", path, service["Spec"])
 
     configs = config("shop_sorry", "shop"), config("rival_sorry", "rival")
-    await set_releases(api, VERSION)
     await api.store.update(lambda tx: [tx.put(each) for each in configs])
     status, text = await name_page("rival_sorry")
     assert (status, "its stack has no config" in text) == (400, True), text
