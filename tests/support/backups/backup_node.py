@@ -19,6 +19,7 @@ from common.model.image import ImageConfig
 from common.protocol import backups
 from common.protocol.backups import BackupResult, BackupTask, BackupVolume
 from manager.backups.repository import BackupTaskFailed
+from tests.support.backups.cheap_keys import make_key_cheap
 from tests.support.fakes.fake_node import EngineNode, engine_node
 from worker.backups.restic_container import IMAGE, ResticRunner
 from worker.backups.scratch_dirs import scratch_root
@@ -45,6 +46,8 @@ class BackupNode:
         result = await self._tasks.run(task, self.copied.append)
         if result.failure:
             raise BackupTaskFailed(result.failure, result.error)
+        if action == backups.CREATE and task.repository.address == str(self.directory):
+            make_key_cheap(self.directory, task.repository.password)
         return result
 
     async def volume(self, name: str, **files: bytes) -> Path:
