@@ -10,12 +10,7 @@ MAKEFLAGS += --no-print-directory
 # After `su` without a dash, root lacks these directories.
 export PATH := $(PATH):/usr/sbin:/sbin
 
-OTHER_TESTS := tests/kernel tests/sim tests/unit
-MAIN_TESTS := tests/integration/test_main_job.py
-LAB_TESTS := tests/released tests/integration tests/compat $(addprefix --ignore=,$(MAIN_TESTS))
-UPGRADE_TESTS := tests/upgrade/test_documented_order.py
-LATER_UNIT_TESTS := slow or sweep or extra_programs
-PYTEST := $(BIN)/pytest -q -rsfE --durations=15
+PYTEST := $(BIN)/pytest -q -rsfE
 
 # Keep compiled modules, even if the environment says otherwise. The tests start hundreds of daemons and
 # commands, and each of them would compile all modules again.
@@ -24,8 +19,8 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 
 .PHONY: help
-help: ## list the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 17
+help:
+	@sed -nE 's/^##@ (.*)/\n\1/p; s/^([a-z-]+):.*## /  \1\t/p' $(MAKEFILE_LIST) | tail -n +2 | expand -t 20
 
 NEED_PYTHON = test -n "$(PYTHON)" || { echo "Shoal needs Python 3.11 or newer with venv: apt-get install python3 python3-venv"; exit 1; }
 
@@ -39,12 +34,67 @@ $(VENV)/.ready: pyproject.toml package/constraints-dev.txt
 	@echo "Done: $(BIN)/shoal and $(BIN)/shoald are ready"
 	@touch $@
 
+##@ Every day
+
 .PHONY: setup
 setup: $(VENV)/.ready ## make the virtual environment
 
 .PHONY: fmt
 fmt: setup ## format the code, and correct what ruff can correct
 	@$(BIN)/ruff check --fix --quiet . ; $(BIN)/ruff format --quiet .
+
+.PHONY: check
+check: lint ## lint, unit tests and simulations: no root needed
+	$(PYTEST) -n auto --dist worksteal tests/unit tests/sim
+
+.PHONY: test
+test: ## lint, quick unit tests, and the main job on a lab; says what cannot run here (root)
+	@./tests/support/install/packages.sh test
+	@$(MAKE) --jobs --keep-going lint-when-idle quick-tests
+
+.PHONY: scenarios
+scenarios: setup ## play the scenarios on a simulated cluster; ARGS=--rewrite records their results
+	$(PYTEST) tests/sim/test_scenarios.py $(ARGS)
+
+.PHONY: demo
+demo: ## show a cluster of three machines on this computer: an update, lost machines (root)
+	@./tests/support/install/packages.sh base
+	@$(MAKE) setup
+	@$(BIN)/python -m lab demo
+
+.PHONY: lab
+lab: packages setup ## start a cluster of three machines on this computer; `make lab-down` removes it (root)
+	@$(BIN)/python -m lab up
+	@$(BIN)/python -m lab images --load >/dev/null && echo "Images on every machine: web:1 web:2"
+
+.PHONY: lab-down
+lab-down: setup ## remove the cluster of `make lab`
+	@$(BIN)/python -m lab down
+
+##@ Before a merge or a release
+
+# The upgrade runs alone, because each daemon has to be back within the time that docs/upgrading.md names.
+UPGRADE_TESTS := tests/upgrade/test_documented_order.py
+
+.PHONY: test-rest
+test-rest: ## what CI runs after `make test`: simulations, slow unit tests, the kernel, labs and an upgrade (root)
+	@./tests/support/install/packages.sh test
+	@$(MAKE) --jobs --keep-going --output-sync sim-tests real-time-tests
+	$(PYTEST) $(UPGRADE_TESTS)
+
+.PHONY: behaviour-diff
+behaviour-diff: setup ## print what has become worse since a commit: make behaviour-diff BASE=main, also SEEDS=100
+	@$(BIN)/python -m tests.support.behaviour_diff --base '$(BASE)' $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
+
+FINDERS := volume-finder project-finder route-finder release-finder advice-finder guard-finder role-finder chaos
+
+# `lab-tests` runs whole files, because a long case may need what an earlier test has set up.
+.PHONY: release-check
+release-check: ## all that a release needs: CI, long lab cases, finders, upgrades, CPU time, virtual machines (root; hours)
+	./.ci/run
+	SHOAL_TEST_CI=1 $(MAKE) --jobs=1 --keep-going MINUTES=10 lab-tests $(FINDERS) upgrade-test bench-regression vms
+
+##@ Parts of CI
 
 .PHONY: lint
 lint: setup ## ruff, mypy --strict, and no matching of messages
@@ -53,36 +103,59 @@ lint: setup ## ruff, mypy --strict, and no matching of messages
 	$(BIN)/python -m tests.support.text_matches
 	$(BIN)/mypy
 
-.PHONY: check
-check: lint ## lint, unit and simulation tests: no root needed
-	$(BIN)/pytest -q -n auto tests/unit tests/sim
+# Lab machines have the timers of real ones: on an overloaded computer, they would lose their leader, or take each other
+# for lost. So tests in real time run one kind after the other, and work without timers gets the CPU time that they leave.
+WHEN_IDLE := ./tests/support/when_idle.sh
+MAIN_TESTS := tests/integration/test_main_job.py
+SLOW_UNIT_TESTS := slow or sweep or extra_programs
+# The project finder cannot wait for idle time: it runs the real command, which has time limits for git.
+PROJECT_FINDER_TESTS := tests/sim/test_project_finder.py
+
+.PHONY: lint-when-idle quick-tests real-time-tests
+lint-when-idle: setup
+	@$(WHEN_IDLE) $(MAKE) lint
+
+quick-tests: setup
+	$(PYTEST) -m 'not extra_programs' $(MAIN_TESTS)
+	$(PYTEST) -n auto --dist worksteal -m 'not ($(SLOW_UNIT_TESTS))' tests/unit
+
+real-time-tests: setup test-programs conda-programs
+	@$(MAKE) --jobs=1 --keep-going --output-sync=none MARKERS='not release_check' slow-tests kernel-tests lab-tests
+
+.PHONY: sim-tests
+sim-tests: setup ## run the simulations, in the CPU time that nothing else wants
+	$(WHEN_IDLE) $(PYTEST) -n 2 --dist worksteal --timeout 1800 --ignore=$(PROJECT_FINDER_TESTS) tests/sim
+
+.PHONY: slow-tests
+slow-tests: setup ## run the unit tests and the cases of the main job that `make test` leaves out (root)
+	$(PYTEST) -n auto --dist worksteal -m '$(SLOW_UNIT_TESTS)' tests/unit
+	$(PYTEST) -m extra_programs $(MAIN_TESTS)
+
+.PHONY: kernel-tests
+kernel-tests: setup ## test networks, images and mounts against the real kernel (root)
+	$(PYTEST) -n auto --dist worksteal tests/kernel $(PROJECT_FINDER_TESTS)
+
+# A lab uses about half a core. The files start in the order of tests/integration/conftest.py.
+LAB_WORKERS := 3
+LAB_TESTS := tests/released tests/integration tests/compat --ignore=$(MAIN_TESTS)
+
+.PHONY: lab-tests
+lab-tests: setup ## run all tests on lab machines, also those that CI leaves out; or some: LAB_TESTS=FILE (root)
+	$(PYTEST) -n $(LAB_WORKERS) --dist loadfile --no-loadscope-reorder -m '$(MARKERS)' $(LAB_TESTS)
 
 .PHONY: packages
 packages: ## install the Debian packages that the tests need (root)
 	@./tests/support/install/packages.sh
 
-# Each part also runs after another has failed. Nothing competes with labs for the CPU: their machines have the timers of
-# real ones, so on an overloaded computer they would lose their leader, or take each other for lost. Work without timers
-# gets the CPU time that they leave.
-.PHONY: test
-test: ## lint, quick unit tests, and the main job on a lab; says what cannot run here (root)
-	@./tests/support/install/packages.sh test
-	@$(MAKE) --jobs --keep-going lint-when-idle main-and-unit-tests
-
-.PHONY: test-rest
-test-rest: ## the other tests that CI runs: slow unit tests, simulations, the kernel, containers, clusters, Docker's clients and an upgrade (root)
-	@./tests/support/install/packages.sh test
-	@$(MAKE) --jobs=1 --keep-going sim-and-real-time-tests upgrade-in-order
-
 # Only one apt-get can run at a time, so all that may call it is in this target.
 .PHONY: test-programs
-test-programs: packages setup
+test-programs: packages setup ## install those packages, buildx and HAProxy 3.0, and build the console (root)
 	@./tests/support/install/buildx.sh
 	@./tests/support/install/haproxy3.sh
 	@./console/build.sh
 
 .PHONY: conda-programs
-conda-programs: setup
+conda-programs: setup ## install the programs from conda-forge that the tests need (needs micromamba)
 	@./tests/support/install/traefik.sh
 	@./tests/support/install/gitea.sh
 	@./tests/support/install/minio.sh
@@ -90,64 +163,7 @@ conda-programs: setup
 	@./tests/support/install/newest_restic.sh
 	@./tests/support/install/newest_docker.sh
 
-.PHONY: lint-when-idle main-and-unit-tests main-tests-and-compiling compile-unit-tests unit-tests main-tests
-lint-when-idle: setup
-	@./tests/support/when_idle.sh $(MAKE) lint
-
-main-and-unit-tests: setup
-	@$(MAKE) --jobs=1 --keep-going main-tests-and-compiling unit-tests
-
-main-tests-and-compiling:
-	@$(MAKE) --jobs --keep-going main-tests compile-unit-tests
-
-# Or each process of `unit-tests` would compile them all. That target reports the errors.
-compile-unit-tests: setup
-	@./tests/support/when_idle.sh $(BIN)/pytest --collect-only -p no:cacheprovider tests/unit >/dev/null || true
-
-unit-tests: setup
-	$(PYTEST) -n auto --dist worksteal -m 'not ($(LATER_UNIT_TESTS))' tests/unit
-
-main-tests: setup
-	$(PYTEST) -m 'not extra_programs' $(MAIN_TESTS)
-
-.PHONY: sim-and-real-time-tests sim-tests real-time-tests downloads-and-kernel-tests kernel-tests program-tests sweep-tests
-sim-and-real-time-tests: setup
-	@$(MAKE) --jobs --keep-going --output-sync sim-tests real-time-tests
-
-# The simulations run in virtual time, so they can wait for the CPU time that the other tests leave. The project finder
-# cannot: it runs the real command, which has time limits for git.
-PROJECT_FINDER_TESTS := tests/sim/test_project_finder.py
-sim-tests: setup
-	./tests/support/when_idle.sh $(PYTEST) --timeout 1800 --ignore=$(PROJECT_FINDER_TESTS) tests/sim
-
-real-time-tests:
-	@$(MAKE) --jobs=1 --keep-going --output-sync=none downloads-and-kernel-tests program-tests sweep-tests lab-tests
-
-# Both mostly wait.
-downloads-and-kernel-tests:
-	@$(MAKE) --jobs --keep-going --output-sync conda-programs kernel-tests
-
-kernel-tests: setup test-programs
-	$(PYTEST) -n auto --dist worksteal tests/kernel $(PROJECT_FINDER_TESTS)
-
-# What `make test` has left out
-program-tests:
-	$(PYTEST) -m extra_programs $(MAIN_TESTS)
-
-sweep-tests: setup
-	$(PYTEST) -n auto --dist worksteal -m '$(LATER_UNIT_TESTS)' tests/unit
-
-# A lab keeps about one core busy. The files start in the order of tests/integration/conftest.py, the longest first. In
-# the order of xdist, one worker would still be busy long after the others.
-LAB_WORKERS := auto
-.PHONY: lab-tests
-lab-tests:
-	$(PYTEST) -n $(LAB_WORKERS) --maxprocesses 4 --dist loadfile --no-loadscope-reorder $(LAB_TESTS)
-
-# It runs alone, because each daemon has to be back within the time that docs/upgrading.md names.
-.PHONY: upgrade-in-order
-upgrade-in-order:
-	$(PYTEST) $(UPGRADE_TESTS)
+##@ More tests
 
 RUNTIMES := runc crun
 ENGINE_TESTS := $(wildcard tests/integration/engine/test_*.py)
@@ -156,6 +172,7 @@ ENGINE_TESTS := $(wildcard tests/integration/engine/test_*.py)
 runtime-test: packages setup ## run the tests of containers with runc and with crun; or one: make runtime-test RUNTIMES=crun (root)
 	for runtime in $(RUNTIMES); do SHOAL_TEST_RUNTIME=$$runtime $(BIN)/pytest -q -rsfE $(ENGINE_TESTS) || exit; done
 
+OTHER_TESTS := tests/kernel tests/sim tests/unit
 TESTS := $(OTHER_TESTS) tests/integration tests/compat $(UPGRADE_TESTS)
 
 .PHONY: coverage
@@ -199,101 +216,7 @@ database-test: setup ## take real PostgreSQL, MariaDB, Redis and RabbitMQ throug
 	@./tests/support/install/packages.sh databases
 	$(BIN)/pytest -v -x -rs --durations=15 tests/databases
 
-# Docker's routing mesh forwards only if its namespaces inherit ip_forward, which they do from the first one.
-.PHONY: migrate-vm
-migrate-vm: setup ## take a port from Docker's routing mesh and give it back, in a virtual machine; counts lost requests (root)
-	@./tests/support/install/packages.sh vm
-	$(BIN)/python -m lab.vm --debian $(DEBIAN) sh -c 'modprobe -a ip_vs ip_vs_rr br_netfilter vxlan && \
-		sysctl -qw net.ipv4.ip_forward=1 && SHOAL_LAB_PATIENCE=10 .venv/bin/pytest -q -s tests/migrate/test_routing_mesh.py'
-
-DEBIAN := 12
-
-# Tests that depend on the kernel: cgroups, isolation, firewalls, encrypted networks, and a whole cluster. Each part has
-# its own machine, so `make -j2 vm-test` runs two at a time.
-VM_PARTS := $(addprefix vm-test-,kernel engine $(RUNTIMES) cluster)
-IN_VM := $(BIN)/python -m lab.vm --debian $(DEBIAN) --own-clock
-VM_PYTEST := .venv/bin/pytest -q -rsfE --timeout 900
-# The machine has no database servers.
-VM_ENGINE_TESTS := $(filter-out %_backup_databases.py,$(ENGINE_TESTS))
-
-.PHONY: vm-test vm-disk $(VM_PARTS)
-vm-test: $(VM_PARTS) ## run the tests that depend on the kernel in virtual machines: make vm-test DEBIAN=13 (root; slow without KVM)
-
-vm-disk: setup
-	@./tests/support/install/packages.sh vm
-	@$(BIN)/python -c 'from lab.vm.vm_image import image; image("$(DEBIAN)")'
-
-# A machine without Docker has not loaded br_netfilter, so only the tests that need it get it.
-vm-test-kernel: vm-disk
-	$(IN_VM) sh -c '$(VM_PYTEST) -m "not br_netfilter" tests/kernel && \
-		modprobe br_netfilter && $(VM_PYTEST) -m br_netfilter tests/kernel/network'
-
-vm-test-engine: vm-disk
-	$(IN_VM) $(VM_PYTEST) $(VM_ENGINE_TESTS) $(wildcard tests/integration/oci/test_*.py)
-
-$(addprefix vm-test-,$(RUNTIMES)): vm-test-%: vm-disk
-	$(IN_VM) env SHOAL_TEST_RUNTIME=$* $(VM_PYTEST) $(VM_ENGINE_TESTS)
-
-vm-test-cluster: vm-disk
-	$(IN_VM) env SHOAL_LAB_PATIENCE=10 $(VM_PYTEST) $(MAIN_TESTS) tests/integration/network/test_reachability.py
-
-# The virtual machine has no PostgreSQL or Python to build images from, so they travel with the project.
-SMALL_ROWS := one fifty build release file
-SMALL_IMAGES := build/small-images
-
-.PHONY: vm-small
-vm-small: vm-disk ## let a virtual machine with 1 GB and cgroup v2 run out of memory and disk; or some rows: SMALL_ROWS=fifty (root)
-	@$(BIN)/python -c 'import pathlib, bench.small.stacks as stacks; stacks.save_archives(pathlib.Path("$(SMALL_IMAGES)"))'
-	@$(BIN)/python -m compileall -qq bench cli common lab manager node worker
-	$(IN_VM) --memory 1024 env SHOAL_LAB_PATIENCE=3 .venv/bin/python -m bench.small \
-		--whole-machine --alone --managers 1 --images $(SMALL_IMAGES) $(ARGS) $(SMALL_ROWS)
-
-.PHONY: vm-service
-vm-service: package setup ## test the Debian package in a virtual machine: restarts, an upgrade, a reboot, removal; also ARCH=arm64
-	@./tests/support/install/packages.sh vm $(ARCH)
-	$(BIN)/python -m lab.vm --debian $(DEBIAN) $(if $(ARCH),--arch $(ARCH)) --stock --reboots tests/vm/service.sh
-
-.PHONY: vms
-vms: package setup ## test the Debian package on three virtual machines: an upgrade, HTTPS, deployments, a rollback, a lost machine, reboots; counts failed requests
-	@./tests/support/install/packages.sh vm
-	$(BIN)/python -m lab.vms --debian $(DEBIAN) play
-
-.PHONY: vms-upgrade
-vms-upgrade: package setup ## only the first part of `make vms`: `shoal node upgrade` from the last release, under requests
-	@./tests/support/install/packages.sh vm
-	$(BIN)/python -m lab.vms --debian $(DEBIAN) play --only-upgrade
-
-.PHONY: console
-console: ## build the page of the web console (needs npm)
-	@./console/build.sh
-
-# Packaging needs no test tools, but the product's libraries: the man pages come from the commands.
-PACKAGING := build/venv
-
-$(PACKAGING)/.ready: package/requirements.txt
-	@$(NEED_PYTHON)
-	@$(PYTHON) -m venv --clear $(PACKAGING)
-	@$(PACKAGING)/bin/pip install -qq --disable-pip-version-check --no-compile --requirement $<
-	@touch $@
-
-.PHONY: package
-package: $(PACKAGING)/.ready ## build the Debian package in dist/; also ARCH=arm64
-	@if command -v npm >/dev/null; then ./console/build.sh; else echo "npm is missing, so the package will not contain the web console"; fi
-	@$(PACKAGING)/bin/python -m package.build_deb $(if $(ARCH),--arch $(ARCH))
-
-.PHONY: package-lock
-UPGRADE := --upgrade
-LOCK = $(BIN)/uv pip compile --quiet $(UPGRADE) --no-annotate --python-version 3.11 \
-	--python-platform x86_64-manylinux_2_28 --custom-compile-command "make package-lock" pyproject.toml
-package-lock: ## pin the newest versions of all dependencies and tools in package/; only those of new ones: UPGRADE=
-	@test -x $(BIN)/pip || $(MAKE) setup
-	@$(BIN)/pip install -qq --disable-pip-version-check uv
-	@$(LOCK) --generate-hashes --output-file package/requirements.txt
-	@$(LOCK) --extra dev --constraint package/requirements.txt --output-file package/constraints-dev.txt
-
-.PHONY: reference
-reference: setup ## write docs/reference/commands.md, from the help of all commands
-	@$(BIN)/python -m package.manual markdown docs/reference/commands.md
+##@ Finders: random cases that look for faults
 
 .PHONY: fuzz
 fuzz: setup ## try many more mutated inputs on each parser: make fuzz INPUTS=5000, or one: make fuzz PARSER=cron SEED=7
@@ -354,28 +277,73 @@ compare: packages setup ## give generated builds, commands and services to Shoal
 failing: packages setup ## let each system call of the engine's operations fail in turn, until Ctrl-C; or one: make failing CASE='...' (root)
 	@$(BIN)/python -m tests.support.finders.failing $(if $(CASE),--case '$(CASE)') $(ARGS)
 
-.PHONY: demo
-demo: ## show a cluster of three machines on this computer: an update, lost machines (root)
-	@./tests/support/install/packages.sh base
-	@$(MAKE) setup
-	@$(BIN)/python -m lab demo
+##@ Virtual machines
 
-.PHONY: lab
-lab: packages setup ## start a cluster of three machines on this computer; `make lab-down` removes it (root)
-	@$(BIN)/python -m lab up
-	@$(BIN)/python -m lab images --load >/dev/null && echo "Images on every machine: web:1 web:2"
+DEBIAN := 12
 
-.PHONY: lab-console
-lab-console: lab console ## start the same cluster, and its web console until you press Ctrl-C (root)
-	@$(BIN)/shoal -H unix:///var/lib/shoal-lab/shoal-lab/m1/run/shoal.sock console
+# Tests that depend on the kernel: cgroups, isolation, firewalls, encrypted networks, and a whole cluster. Each part has
+# its own machine, so `make -j2 vm-test` runs two at a time.
+VM_PARTS := $(addprefix vm-test-,kernel engine $(RUNTIMES) cluster)
+IN_VM := $(BIN)/python -m lab.vm --debian $(DEBIAN) --own-clock
+VM_PYTEST := .venv/bin/pytest -q -rsfE --timeout 900
+# The machine has no database servers.
+VM_ENGINE_TESTS := $(filter-out %_backup_databases.py,$(ENGINE_TESTS))
 
-.PHONY: pictures
-pictures: packages setup console ## take the screenshots for the docs again (root)
-	@$(BIN)/python -m lab.pictures
+.PHONY: vm-test vm-disk $(VM_PARTS)
+vm-test: $(VM_PARTS) ## run the tests that depend on the kernel in virtual machines: make vm-test DEBIAN=13 (root; slow without KVM)
 
-.PHONY: lab-down
-lab-down: setup ## remove the cluster of `make lab`
-	@$(BIN)/python -m lab down
+vm-disk: setup
+	@./tests/support/install/packages.sh vm
+	@$(BIN)/python -c 'from lab.vm.vm_image import image; image("$(DEBIAN)")'
+
+# A machine without Docker has not loaded br_netfilter, so only the tests that need it get it.
+vm-test-kernel: vm-disk
+	$(IN_VM) sh -c '$(VM_PYTEST) -m "not br_netfilter" tests/kernel && \
+		modprobe br_netfilter && $(VM_PYTEST) -m br_netfilter tests/kernel/network'
+
+vm-test-engine: vm-disk
+	$(IN_VM) $(VM_PYTEST) $(VM_ENGINE_TESTS) $(wildcard tests/integration/oci/test_*.py)
+
+$(addprefix vm-test-,$(RUNTIMES)): vm-test-%: vm-disk
+	$(IN_VM) env SHOAL_TEST_RUNTIME=$* $(VM_PYTEST) $(VM_ENGINE_TESTS)
+
+vm-test-cluster: vm-disk
+	$(IN_VM) env SHOAL_LAB_PATIENCE=10 $(VM_PYTEST) $(MAIN_TESTS) tests/integration/network/test_reachability.py
+
+# The virtual machine has no PostgreSQL or Python to build images from, so they travel with the project.
+SMALL_ROWS := one fifty build release file
+SMALL_IMAGES := build/small-images
+
+.PHONY: vm-small
+vm-small: vm-disk ## let a virtual machine with 1 GB and cgroup v2 run out of memory and disk; or some rows: SMALL_ROWS=fifty (root)
+	@$(BIN)/python -c 'import pathlib, bench.small.stacks as stacks; stacks.save_archives(pathlib.Path("$(SMALL_IMAGES)"))'
+	@$(BIN)/python -m compileall -qq bench cli common lab manager node worker
+	$(IN_VM) --memory 1024 env SHOAL_LAB_PATIENCE=3 .venv/bin/python -m bench.small \
+		--whole-machine --alone --managers 1 --images $(SMALL_IMAGES) $(ARGS) $(SMALL_ROWS)
+
+.PHONY: vm-service
+vm-service: package setup ## test the Debian package in a virtual machine: restarts, an upgrade, a reboot, removal; also ARCH=arm64
+	@./tests/support/install/packages.sh vm $(ARCH)
+	$(BIN)/python -m lab.vm --debian $(DEBIAN) $(if $(ARCH),--arch $(ARCH)) --stock --reboots tests/vm/service.sh
+
+.PHONY: vms
+vms: package setup ## test the Debian package on three virtual machines: an upgrade, HTTPS, deployments, a rollback, a lost machine, reboots; counts failed requests
+	@./tests/support/install/packages.sh vm
+	$(BIN)/python -m lab.vms --debian $(DEBIAN) play
+
+.PHONY: vms-upgrade
+vms-upgrade: package setup ## only the first part of `make vms`: `shoal node upgrade` from the last release, under requests
+	@./tests/support/install/packages.sh vm
+	$(BIN)/python -m lab.vms --debian $(DEBIAN) play --only-upgrade
+
+# Docker's routing mesh forwards only if its namespaces inherit ip_forward, which they do from the first one.
+.PHONY: migrate-vm
+migrate-vm: setup ## take a port from Docker's routing mesh and give it back, in a virtual machine; counts lost requests (root)
+	@./tests/support/install/packages.sh vm
+	$(BIN)/python -m lab.vm --debian $(DEBIAN) sh -c 'modprobe -a ip_vs ip_vs_rr br_netfilter vxlan && \
+		sysctl -qw net.ipv4.ip_forward=1 && SHOAL_LAB_PATIENCE=10 .venv/bin/pytest -q -s tests/migrate/test_routing_mesh.py'
+
+##@ Benchmarks
 
 .PHONY: bench
 bench: packages setup ## measure the main operations, compared with Docker Swarm if dockerd is installed (root)
@@ -393,3 +361,45 @@ bench-consensus: setup ## measure the Raft log and the store, compared with etcd
 .PHONY: bench-regression
 bench-regression: packages setup ## fail if the core needs over 1.15 times the CPU time of the last release; also RELEASE=0.5.0, ARGS='scale --turns 5' (root)
 	@$(BIN)/python -m bench.regression $(if $(RELEASE),--release '$(RELEASE)') $(ARGS)
+
+##@ Package, console and manual
+
+.PHONY: console
+console: ## build the page of the web console (needs npm)
+	@./console/build.sh
+
+# Packaging needs no test tools, but the product's libraries: the man pages come from the commands.
+PACKAGING := build/venv
+
+$(PACKAGING)/.ready: package/requirements.txt
+	@$(NEED_PYTHON)
+	@$(PYTHON) -m venv --clear $(PACKAGING)
+	@$(PACKAGING)/bin/pip install -qq --disable-pip-version-check --no-compile --requirement $<
+	@touch $@
+
+.PHONY: package
+package: $(PACKAGING)/.ready ## build the Debian package in dist/; also ARCH=arm64
+	@if command -v npm >/dev/null; then ./console/build.sh; else echo "npm is missing, so the package will not contain the web console"; fi
+	@$(PACKAGING)/bin/python -m package.build_deb $(if $(ARCH),--arch $(ARCH))
+
+.PHONY: package-lock
+UPGRADE := --upgrade
+LOCK = $(BIN)/uv pip compile --quiet $(UPGRADE) --no-annotate --python-version 3.11 \
+	--python-platform x86_64-manylinux_2_28 --custom-compile-command "make package-lock" pyproject.toml
+package-lock: ## pin the newest versions of all dependencies and tools in package/; only those of new ones: UPGRADE=
+	@test -x $(BIN)/pip || $(MAKE) setup
+	@$(BIN)/pip install -qq --disable-pip-version-check uv
+	@$(LOCK) --generate-hashes --output-file package/requirements.txt
+	@$(LOCK) --extra dev --constraint package/requirements.txt --output-file package/constraints-dev.txt
+
+.PHONY: reference
+reference: setup ## write docs/reference/commands.md, from the help of all commands
+	@$(BIN)/python -m package.manual markdown docs/reference/commands.md
+
+.PHONY: lab-console
+lab-console: lab console ## start the same cluster, and its web console until you press Ctrl-C (root)
+	@$(BIN)/shoal -H unix:///var/lib/shoal-lab/shoal-lab/m1/run/shoal.sock console
+
+.PHONY: pictures
+pictures: packages setup console ## take the screenshots for the docs again (root)
+	@$(BIN)/python -m lab.pictures

@@ -1,11 +1,14 @@
 """Settings for all tests."""
 
 import gc
+import os
 from collections.abc import Generator
+from pathlib import Path
 
 import pytest
 
 from common.host.memory_tuning import YOUNG_MAX, freeze_gc
+from tests.support.file_times import TimeRecorder
 from tests.support.missing_programs import fail_if_program_is_missing
 
 # Show the values of a failed assertion also in the helper modules beside the tests.
@@ -20,8 +23,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
     gc.set_threshold(YOUNG_MAX)
+    log = os.environ.get("SHOAL_TEST_TIMES")
+    # The workers of xdist send their reports to the main process.
+    if log and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(TimeRecorder(Path(log)))
 
 
 @pytest.hookimpl(wrapper=True)

@@ -8,6 +8,7 @@ import os
 import re
 import shutil
 import traceback
+from collections import defaultdict
 from collections.abc import Generator, Iterable, Iterator
 from pathlib import Path
 
@@ -27,48 +28,6 @@ _LOOP_CTL_ADD = 0x4C80  # from the kernel's header linux/loop.h
 # Metrics that stay zero unless another program changes Shoal's state, or Shoal has a fault.
 COUNTERS = ("shoal_network_differences", "shoal_network_repairs", "shoal_dispatcher_table")
 
-# These files take a minute or more. They start first, so that shorter ones fill the remaining time.
-LONG = (
-    "cluster/test_faults.py",
-    "stacks/test_real_deployments.py",
-    "stacks/test_unchanged_projects.py",
-    "cluster/test_chaos.py",
-    "monitoring/test_site_verdicts.py",
-    "cluster/test_cluster_formation.py",
-    "compat/test_docker_cli.py",
-    "stacks/test_shop.py",
-    "small/test_guard_finder.py",
-    "stacks/test_lasting_identity.py",
-    "backups/test_shop_recovery.py",
-    "backups/test_restore_failures.py",
-    "backups/test_lost_machine.py",
-    "cluster/test_recovery.py",
-    "cluster/test_changing_machines.py",
-    "monitoring/test_console.py",
-    "routes/test_cdn.py",
-    "routes/test_routes.py",
-    "routes/test_route_updates.py",
-    "routes/test_without_leader.py",
-    "cluster/test_node_add.py",
-    "integration/test_first_day.py",
-    "integration/test_guides.py",
-    "integration/test_tutorial.py",
-    "stacks/test_shared_variables.py",
-    "stacks/test_stack_streams.py",
-    "compat/test_access.py",
-    "access/test_deploy_role.py",
-    "stacks/test_stack_builds.py",
-    "routes/test_certificates.py",
-    "stacks/test_migrate.py",
-    "access/test_api_socket.py",
-    "stacks/test_delivery_recipes.py",
-    "engine/test_backup_faults.py",
-    "volumes/test_volume_move.py",
-    "engine/test_backups.py",
-    "small/test_disk_pressure.py",
-)
-# These start no lab, and most take a few seconds. They come last, so that all workers end together.
-SHORT = ("integration/engine/*", "integration/oci/*")
 # The machines of these files and directories see `tmp_path`, because the tests run programs from it
 # there. All others share files with their machines only through `cluster.directory`.
 SHARE_TMP_PATH = {
@@ -100,9 +59,12 @@ def is_listed(path: Path, patterns: Iterable[str]) -> bool:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    paths = {item.path for item in items}
-    ranks = {path: (not is_listed(path, LONG), is_listed(path, SHORT)) for path in paths}
-    items.sort(key=lambda item: ranks[item.path])
+    """Begin with the files that may take longest, so that all workers end together."""
+    timeouts_s: defaultdict[Path, float] = defaultdict(float)
+    for item in items:
+        if marker := item.get_closest_marker("timeout"):
+            timeouts_s[item.path] = max(timeouts_s[item.path], marker.args[0])
+    items.sort(key=lambda item: -timeouts_s[item.path])
 
 
 @pytest.hookimpl(wrapper=True)

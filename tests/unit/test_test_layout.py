@@ -3,7 +3,7 @@
 import re
 from collections import Counter
 
-from tests.integration.conftest import LONG, SHARE_TMP_PATH, SHORT
+from tests.integration.conftest import SHARE_TMP_PATH
 from tests.support.paths import DATA, ROOT
 from tests.support.product_source import PACKAGES
 from tests.unit.conftest import SLOW
@@ -47,7 +47,6 @@ def test_the_list_of_slow_unit_tests_names_existing_files() -> None:
     assert [path for path in SLOW if not path.is_file()] == []
 
 
-def test_the_lists_of_lab_tests_name_existing_files() -> None:
+def test_the_list_of_lab_tests_names_existing_files() -> None:
     files = [path for path in FILES if path.parts[1] in ("compat", "integration", "migrate")]
-    patterns = (*LONG, *SHORT, *SHARE_TMP_PATH)
-    assert [one for one in patterns if not any(path.match(one) for path in files)] == []
+    assert [name for name in SHARE_TMP_PATH if not any(path.match(name) for path in files)] == []
