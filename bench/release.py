@@ -294,7 +294,7 @@ def check_programs(*more: str) -> None:
         sys.exit("run this benchmark as root")
     for program in ("busybox", "haproxy", "sshd", *more):
         if not shutil.which(program):
-            sys.exit(f"{program} is missing: install it; CONTRIBUTING.md says how")
+            sys.exit(f"{program} is missing: install it; docs/development/testing.md says how")
 
 
 def check_tools(buildx: Path | None) -> None:
