@@ -1,0 +1,15 @@
+"""Runs real daemons and the real command in one process, in virtual time, without root.
+
+Only what a daemon gets from its machine is simulated. See docs/development/simulation.md.
+
+    cluster.py          the fixture: forms a cluster, runs commands, and shows what runs
+    machine.py          one machine, its daemon, and their faults
+    command.py          runs `shoal` in step with the event loop
+    daemon_process.py   lets one daemon hang or die while the others run
+    network.py          TCP between machines
+    overlay.py          takes the place of a node's network controller
+    shim.py             the processes of containers
+    registry.py         images, and how their programs behave
+    visitors.py         answers at published ports, and says which services serve
+    stand_ins.py        puts all these in place of the kernel, the clock and child processes
+"""
