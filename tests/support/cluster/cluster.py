@@ -43,7 +43,9 @@ _MEMORY_DISK = Path("/dev/shm")
 class SimulatedCluster:
     """Use `simulated_cluster` to get one."""
 
-    def __init__(self, root: Path, seed: int | None, settings: Mapping[str, Any]) -> None:
+    def __init__(
+        self, root: Path, shared: Path, seed: int | None, settings: Mapping[str, Any]
+    ) -> None:
         self.seed = seed
         self.ids = _AscendingIds() if seed is None else IdGenerator(random.Random(seed))
         self.machines: list[Machine] = []
@@ -53,8 +55,7 @@ class SimulatedCluster:
         self.network.listen(INTERNET, 443).serve(lambda _: self.registry.server())
         self.project = root / "project"  # where commands run; the machines do not have it
         self.project.mkdir()
-        self.shared = root / "shared"  # for bind mounts; all machines have it
-        self.shared.mkdir()
+        self.shared = shared  # for bind mounts; all machines have it
         self.started: list[Process] = []  # all processes so far, the latest last
         # Called before a process starts. It may replace the process's program.
         self.on_start: Callable[[Process], object] = lambda process: None
@@ -235,9 +236,11 @@ async def simulated_cluster(
     parent = _MEMORY_DISK if _MEMORY_DISK.is_dir() else None  # noqa: ASYNC240
     with (
         tempfile.TemporaryDirectory(prefix="shoal-sim-", dir=parent) as root,
+        # The product takes no bind mount below /dev or /tmp for data.
+        tempfile.TemporaryDirectory(prefix="shoal-sim-", dir="/var/tmp") as shared,
         pytest.MonkeyPatch.context() as patch,
     ):
-        cluster = SimulatedCluster(Path(root), seed, settings)
+        cluster = SimulatedCluster(Path(root), Path(shared), seed, settings)
         stand_ins.install(patch, cluster, Path(root))
         crash_log = _CrashLog(cluster.crashes)
         logging.root.addHandler(crash_log)
