@@ -135,6 +135,7 @@ class SimulatedCluster:
         caller: Caller = ROOT,
         env: Mapping[str, str | None] | None = None,
         stdin: str = "",
+        directory: Path | None = None,
     ) -> Result:
         """Run `shoal LINE WORDS` on the machine `on`, by default on a manager that answers."""
         async with self._terminal:
@@ -142,7 +143,7 @@ class SimulatedCluster:
             self.command = Command(partial(self.connect_to_api, caller=caller))
             arguments = ["-H", host, *shlex.split(line), *words]
             try:
-                return await self.command.run(arguments, self.project, env or {}, stdin)
+                return await self.command.run(arguments, directory or self.project, env or {}, stdin)
             finally:
                 self.command = None
 
