@@ -126,9 +126,15 @@ async def a_new_node_gets_a_running_replica(cluster):
 
 
 @needs("VolumeHomeReconciler")
-async def a_bind_mount_is_recorded_once_its_task_runs(cluster):
+async def the_record_of_a_volume_follows_its_nodes_new_name(cluster):
     await start_web(cluster, f"--mount type=bind,src={cluster.shared},dst=/data")
-    await cluster.until(lambda: cluster.view().find(VolumeRecord), 10)
+    cluster["m1"].config = replace(cluster["m1"].config, hostname="renamed")
+    await cluster["m1"].restart_daemon()
+    await cluster.until(cluster.find_leader)
+    [record] = cluster.view().find(VolumeRecord)
+    await cluster.until(
+        lambda: cluster.view().get(VolumeRecord, record.id).copies[0].hostname == "renamed", 10
+    )
 
 
 @needs("VolumeOwnerReconciler")
