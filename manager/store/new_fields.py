@@ -100,7 +100,7 @@ def outdated_managers(nodes: Iterable[Node]) -> list[str]:
 def newer_features(object: Object, release: str) -> Iterator[Gate]:
     """Yield the gate of each field that `object` uses and that was added after `release`."""
     for gate in GATES.values():
-        for path in gate.fields.get(type(object), ()):
+        for path in gate.fields.get(type(object).__name__, ()):
             if is_older(release, gate.release) and any(_values(object, path.split("."))):
                 yield gate
 

@@ -1,6 +1,6 @@
 """The table of all features that have to wait until the nodes have a release.
 
-    "expiry": Gate("0.6.0", "stacks that expire", fields={Stack: ("expiry",)}),
+    "expiry": Gate("0.6.0", "stacks that expire", fields={"Stack": ("expiry",)}),
 
 The store refuses a gate's `fields` by itself (`new_fields.py`). For a label or a message, pass the
 gate's name to a function of `node_version_checks.py`. No node is older than `FLOOR`, so each
@@ -9,19 +9,18 @@ release begins with an empty table.
 
 import msgspec
 
-from common.model.base import Object
-
 
 class Gate(msgspec.Struct, frozen=True):
     """A feature that the release before `release` does not know.
 
     `purpose` names it in error messages, in the plural. `fields` has the paths of its stored
     fields, with dots between structs. If such a field is not used, its value is empty, 0 or None.
+    The keys are names of classes, because the store does not import the platform's objects.
     """
 
     release: str
     purpose: str
-    fields: dict[type[Object], tuple[str, ...]] = {}
+    fields: dict[str, tuple[str, ...]] = {}
 
 
 GATES: dict[str, Gate] = {}

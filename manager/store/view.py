@@ -142,7 +142,7 @@ class Tx(View):
         if old == object:
             return object
         self._check_name(object, old)
-        if type(object) in GATED_KINDS:
+        if type(object).__name__ in GATED_KINDS:
             new_fields.check_fields_supported(object, self.all(Cluster), self.all(Node))
         if old is not None:
             created_at = old.created_at

@@ -120,7 +120,6 @@ CORE_IMPORTS_OF_PLATFORM = {
     "manager.orchestrator.secret_versions": {"common.model.deployment"},
     "manager.orchestrator.service_conflicts": {"manager.routes.validation"},
     "manager.orchestrator.task_reaper": {"manager.queries.kept_files"},
-    "manager.store.new_fields": {"common.model.stack"},
     "manager.store.tables": {
         "common.model.alert",
         "common.model.backups",

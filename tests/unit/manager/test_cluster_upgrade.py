@@ -38,8 +38,8 @@ MINUTE = dt.timedelta(minutes=1)
 @pytest.fixture
 def new_hostname(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let `Service.hostname` count as new, because a release may have no new field."""
-    monkeypatch.setitem(GATES, "hostname", Gate(NEWEST, "host names", {Service: ("hostname",)}))
-    monkeypatch.setattr("manager.store.view.GATED_KINDS", {Service})
+    monkeypatch.setitem(GATES, "hostname", Gate(NEWEST, "host names", {"Service": ("hostname",)}))
+    monkeypatch.setattr("manager.store.view.GATED_KINDS", {"Service"})
 
 
 def manager(name: str, release: str, role: Role = Role.MANAGER) -> Node:
@@ -185,7 +185,9 @@ def test_every_field_that_the_release_before_lacks_has_a_gate() -> None:
     present = describe({f"{kind.name} in the store": kind.type for kind in KINDS})
     new, listed = set(), set()
     for kind in KINDS:
-        gated = {path for gate in GATES.values() for path in gate.fields.get(kind.type, ())}
+        gated = {
+            path for gate in GATES.values() for path in gate.fields.get(kind.type.__name__, ())
+        }
         if f"{kind.name} in the store" not in released["formats"]:
             # A new kind is refused as a whole, by a field that each of its objects has.
             required = {field.name for field in msgspec.structs.fields(kind.type) if field.required}
