@@ -121,6 +121,7 @@ async def test_a_new_database_with_several_replicas_changes_nothing(cluster, com
     ],
 )
 async def test_only_why_names_the_files_of_a_cache(cluster, service, warns):
+    service = service | {"scale": 2}  # A single replica would keep its files.
     cluster.outcome = lambda _: TaskStatus(
         state=TaskState.RUNNING, container_status=ContainerStatus(), image_volumes=("/data",)
     )

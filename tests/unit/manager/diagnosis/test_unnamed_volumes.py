@@ -57,8 +57,16 @@ async def cluster(tmp_path, monkeypatch):
         yield cluster
 
 
-def compose(text):
-    return {"services": {"db": {"image": "db:1"} | yaml.safe_load(text)}, "volumes": {"v": None}}
+def compose(text, **keys):
+    return {
+        "services": {"db": {"image": "db:1"} | keys | yaml.safe_load(text)},
+        "volumes": {"v": None},
+    }
+
+
+def scaled(text):
+    """Return a file with two replicas, because a single one keeps its anonymous volumes."""
+    return compose(text, scale=2)
 
 
 @pytest.mark.parametrize(
@@ -69,8 +77,8 @@ def compose(text):
         ("volumes: ['/srv:/var/lib/db']", DATA, "which the mount at /var/lib/db does not hold"),
         (f"volumes: ['v:{DATA}/inner']", DATA, "its image declares a VOLUME there;"),
         ("volumes: ['v:/var/lib/db/dat']", DATA, "its image declares a VOLUME there;"),
-        (f"{{volumes: [{DATA}], scale: 2}}", DATA, "has no name"),
-        ("{image: 'web:latest', volumes: ['/a$$b c'], scale: 2}", "/a$b c", "has no name"),
+        (f"{{volumes: [{DATA}]}}", DATA, "has no name"),
+        ("{image: 'web:latest', volumes: ['/a$$b c']}", "/a$b c", "has no name"),
     ],
 )
 @pytest.mark.parametrize("remedy", ["keep", "scratch"])
@@ -78,7 +86,7 @@ async def test_plan_deployment_and_why_name_a_line_that_ends_the_warning(
     cluster, text, lost, reason, remedy
 ):
     await cluster.load_image()
-    file = compose(text)
+    file = scaled(text)
     [warning] = await cluster.said("plan", file)
     assert warning.startswith(f"s_db loses the files in {lost} whenever")
     assert reason in warning
@@ -118,11 +126,11 @@ async def test_scratch_and_kept_files_get_no_warning(cluster, text):
 
 
 async def test_tasks_show_an_image_that_the_leader_does_not_have(cluster):
-    await cluster.said("deploy -d", compose("{}"))
+    await cluster.said("deploy -d", scaled("{}"))
     [warning] = await cluster.why()
-    assert await cluster.said("plan", compose("{}")) == [warning]
-    assert await cluster.said("plan", compose("image: 'db:2'")) == [warning]
-    assert await cluster.said("plan", compose("image: 'web:latest'")) == []
+    assert await cluster.said("plan", scaled("{}")) == [warning]
+    assert await cluster.said("plan", scaled("image: 'db:2'")) == [warning]
+    assert await cluster.said("plan", scaled("image: 'web:latest'")) == []
 
 
 async def test_the_first_plan_asks_the_registry_only_if_the_client_has(cluster):
@@ -139,10 +147,10 @@ async def test_the_first_plan_asks_the_registry_only_if_the_client_has(cluster):
     app.router.add_route("*", "/{path:.*}", answer)
     async with TestServer(app) as registry:
         name = f"127.0.0.1:{registry.port}/db"
-        assert await cluster.said("plan", compose(f"image: {name}@{digest(whole)}")) == asked == []
-        [warning] = await cluster.said("plan", compose(f"image: {name}"), "always")
+        assert await cluster.said("plan", scaled(f"image: {name}@{digest(whole)}")) == asked == []
+        [warning] = await cluster.said("plan", scaled(f"image: {name}"), "always")
         assert DATA in warning
-        file = compose(f"{{image: {name}, command: postgres}}")
+        file = scaled(f"{{image: {name}, command: postgres}}")
         assert "files in /own whenever" in (await cluster.said("plan", file, "always"))[0]
 
 
