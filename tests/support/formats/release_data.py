@@ -11,7 +11,8 @@ there. DIRECTORY gets:
     cluster.backup   a backup of the cluster, encrypted with the key in `backup-key`
     restic.tar.xz    a repository with the cluster and a volume, which `recovery.kit` opens
     messages.json    what its nodes send in messages that leave no trace on a disk
-    project.tar.xz   state directory of another manager, with a Compose project and a large service
+    project.tar.xz   state directory of another manager, with a Compose project
+    tenant.tar.xz    that of a third one, with a role's stack, named routes and a removed stack
 
 Needs root, an x86-64 machine, and Debian's pebble and restic.
 """
@@ -23,7 +24,6 @@ import struct
 import subprocess
 import sys
 import tarfile
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -42,20 +42,16 @@ from lab.images import File, archive, layer
 from lab.machine import Machine
 from lab.pebble import Pebble
 from tests.support.fakes import fake_csi
-from tests.support.formats.release_project import deploy_project
+from tests.support.formats.release_project import deploy_and_remove, deploy_project
+from tests.support.formats.release_tenant import Tenant
 from tests.support.lab.hidden_files import hide_from_machines, laptop_directory
 
 _CODE = bytes.fromhex(
     "b801000000bf01000000488d3520000000ba060000000f0548833c24017509b83c00000031ff0f05"
     "b8220000000f05ebf768656c6c6f0a"
 )
-# mmap(0, 64 MiB, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_POPULATE); pause()
-_HOLDING_CODE = bytes.fromhex(
-    "b80900000031ffbe00000004ba0300000041ba228000004983c8ff4531c90f05b8220000000f05ebf7"
-)
 _ADDRESS, _HEAD = 0x400000, 120
 _DNS_SERVER = "192.168.231.53"  # in the lab's own network
-_MEASURING_S = 30  # several reports of a node; no route tells when a size is stored
 
 
 def _executable(code: bytes) -> bytes:
@@ -88,6 +84,12 @@ volumes:
   rows:
 networks:
   default: {internal: true}
+"""
+NAMED_ROUTES = """\
+service create --detach --no-resolve-image --name portal --replicas 0 \
+    --label shoal.route=portal.test:8000,admin=portal.test/admin:8000 \
+    --label shoal.route.rate_limit=300/m --label shoal.route.admin.rate_limit=off \
+    --label shoal.route.admin.allow=192.0.2.0/24 hello:1 stay
 """
 LOG_SERVER = """\
 import socket
@@ -236,16 +238,9 @@ def _attribute_headers(path: Path) -> dict[str, str]:
     }
 
 
-def run_large_service(machine: Machine, directory: Path) -> None:
-    """Run a service that holds 64 MiB, because release 0.6.0 stores no size of a small one."""
-    files = layer({"hold": File(_executable(_HOLDING_CODE), 0o755)})
-    machine.api.load(archive(directory / "hold.tar", "hold:1", [files], {"Entrypoint": ["/hold"]}))
-    shoal(machine, "service create --no-resolve-image --name large hold:1")
-    time.sleep(_MEASURING_S)
-
-
-def write_project(target: Path) -> None:
-    """Deploy a project to a new cluster, and pack the state of its machine."""
+@contextmanager
+def packed_cluster(target: Path) -> Iterator[Cluster]:
+    """Yield a new cluster of one machine, and then pack the machine's state into `target`."""
     with TemporaryDirectory() as temporary:
         directory = Path(temporary)
         cluster = hide_from_machines(Cluster("release", root=directory))
@@ -255,18 +250,33 @@ def write_project(target: Path) -> None:
             machine.settings["dns"] = [_DNS_SERVER]
             cluster.up(1)
             machine.api.load(hello_image(directory))
-            deploy_project(machine, laptop_directory(cluster) / "site", partial(shoal, machine))
-            run_large_service(machine, directory)
+            yield cluster
             machine.stop_daemon()
-            pack(machine.state_dir, target / "project.tar.xz")
+            pack(machine.state_dir, target)
         finally:
             cluster.down()
+
+
+def write_project(target: Path) -> None:
+    with packed_cluster(target / "project.tar.xz") as cluster:
+        [machine] = cluster.machines
+        deploy_project(machine, laptop_directory(cluster) / "site", partial(shoal, machine))
+
+
+def write_tenant(target: Path) -> None:
+    with packed_cluster(target / "tenant.tar.xz") as cluster:
+        tenant = Tenant(cluster, Path.cwd())
+        tenant.create_stack()
+        tenant.crash()
+        tenant.as_admin(NAMED_ROUTES)
+        deploy_and_remove(laptop_directory(cluster) / "site", tenant.as_admin)
 
 
 def main(target: Path) -> None:
     """Write all archives into the directory `target`."""
     target.mkdir(parents=True, exist_ok=True)
     write_messages(target / "messages.json")
+    write_tenant(target)
     write_project(target)
     with TemporaryDirectory() as temporary:
         directory = Path(temporary)

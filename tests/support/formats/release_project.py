@@ -1,4 +1,4 @@
-"""Deploys a Compose project twice, for the stored data that `release_data.py` collects."""
+"""Deploys a Compose project, for the stored data that `release_data.py` collects."""
 
 import subprocess
 from collections.abc import Callable
@@ -33,13 +33,24 @@ def _commit(checkout: Path, *paths: str) -> None:
         subprocess.run([*git, *words], cwd=checkout, check=True, capture_output=True)
 
 
-def deploy_project(machine: Machine, checkout: Path, shoal: Callable[[str], str]) -> None:
-    """Deploy the stack `site`, with variables, project files, expiry and an incident."""
+def _check_out(checkout: Path) -> str:
+    """Write the project, and return the command that deploys it."""
     for name, text in FILES.items():
         (checkout / name).parent.mkdir(parents=True, exist_ok=True)
         (checkout / name).write_text(text)
     _commit(checkout, "compose.yaml", "app.conf", "uploads")
-    deploy = f"stack deploy --resolve-image never -f {checkout / 'compose.yaml'} site"
+    return f"stack deploy --resolve-image never -f {checkout / 'compose.yaml'} site"
+
+
+def deploy_and_remove(checkout: Path, shoal: Callable[[str], str]) -> None:
+    """Leave only the volume and the variables of the stack `site`."""
+    shoal(_check_out(checkout))
+    shoal("stack rm site")
+
+
+def deploy_project(machine: Machine, checkout: Path, shoal: Callable[[str], str]) -> None:
+    """Deploy the stack `site`, with variables, project files, expiry and an incident."""
+    deploy = _check_out(checkout)
     shoal(f"{deploy} --expires 365d")
 
     # The application writes two files. One of them comes back with the next deployment.

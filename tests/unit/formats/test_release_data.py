@@ -3,6 +3,7 @@
 `tests/support/formats/release_data.py` created the data.
 """
 
+import contextlib
 import functools
 import io
 import lzma
@@ -29,7 +30,7 @@ from common.crypto.tls import Credentials, Identity
 from common.disk import state_files
 from common.errors import Locked
 from common.model import project_mounts
-from common.model.access_control import Access, AccessRole, AccessRoot
+from common.model.access_control import Access, AccessRole, AccessRoot, Caller
 from common.model.alert import Alert, Incident, IncidentKind
 from common.model.audit import AuditPage
 from common.model.backups import BackupPlan, BackupStatus
@@ -46,6 +47,7 @@ from common.model.volume import ClusterVolume, CopyState, VolumeHome, VolumeReco
 from common.protocol.dispatcher import WarningsChanged
 from common.protocol.endpoint_table import NetworkChange, OverlayNetwork, Peer
 from common.protocol.local_volumes import LocalVolume
+from common.volumes import anonymous_volumes
 from manager.audit.storage import read_records
 from manager.ca import certificates, join_tokens
 from manager.deployments import contents
@@ -66,12 +68,17 @@ from tests.support.fakes.fake_shim import Kept, fake_engine
 from tests.support.fakes.fake_storage import FakeStorage
 from tests.support.fakes.memory_proposer import START
 from tests.support.paths import DATA
+from worker.agent.inherited_files import reported_volumes
 from worker.agent.task_db import TaskDatabase
+from worker.builder import image_owner
+from worker.builder.image_state import load_from_store
+from worker.builder.last_builds import LastBuilds
 from worker.engine.engine import Engine
 from worker.engine.logs.container_logs import ContainerLogs
 from worker.engine.logs.forwarder import NAME as MARK
 from worker.engine.logs.forwarder import LogForwarder
 from worker.engine.model.container import Container, ContainerState
+from worker.engine.model.container_store import INHERITED
 from worker.images.image_service import ImageService
 from worker.logdrivers.driver import Driver, Endpoint
 from worker.logdrivers.message import Message
@@ -319,8 +326,8 @@ async def test_images_and_the_build_cache_can_be_read(state: Path, has_route: bo
         await images.close()
 
 
-@pytest.fixture
-async def engine(state: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Engine]:
+@contextlib.asynccontextmanager
+async def opened_engine(state: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Engine]:
     """Start the engine as after an upgrade of the daemon while containers run."""
     kept = Kept()
     for directory in (state / "containers").iterdir():
@@ -333,8 +340,16 @@ async def engine(state: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
             }
     engine = fake_engine(state.parent, kept, monkeypatch)
     await engine.open()
-    yield engine
-    await engine.close()
+    try:
+        yield engine
+    finally:
+        await engine.close()
+
+
+@pytest.fixture
+async def engine(state: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Engine]:
+    async with opened_engine(state, monkeypatch) as opened:
+        yield opened
 
 
 async def test_containers_and_their_logs_can_be_read(engine: Engine, has_route: bool) -> None:
@@ -556,3 +571,86 @@ def test_marked_files_get_edits_and_the_applications_files_stay(
         "invoice.txt": "an invoice",
         "photo.txt": "a photo",
     }
+
+
+@pytest.fixture(params=RELEASES[6:], ids=lambda path: path.name)
+def tenant(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    """Return the state directory of a manager on which a role has built the stack `books`."""
+    unpack(request.param / "tenant.tar.xz", tmp_path)
+    return tmp_path / "state"
+
+
+async def test_a_kept_anonymous_volume_can_be_read(tenant: Path) -> None:
+    view = await stored_objects(tenant)
+    [service] = view.find(Service, name="books_app")
+    [volume] = service.anonymous_volumes
+    assert (volume.target, volume.name) == ("/store", "books_app-store")
+    assert volume_record(view, volume.name).anonymous_path == "/store"
+    task = view.find(Task, service_id=service.id)[-1]
+    assert task.keeps_volumes
+    assert anonymous_volumes.given_names(task.spec.container_spec) == {"/store": volume.name}
+
+
+async def test_the_files_that_a_task_has_inherited_can_be_read(
+    tenant: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The record names the inode of the layer, which an archive does not keep.
+    [record] = [tenant / name for name in files(tenant) if name.endswith(f"/{INHERITED}")]
+    assert record.read_text().isdecimal()
+    record.write_text(str(record.with_name("upper").stat().st_ino))
+    async with opened_engine(tenant, monkeypatch) as engine:
+        container = engine.find(record.parent.name)
+        assert await engine.handover.has_inherited(container)
+        volume = engine.volumes.path(reported_volumes(container)["/store"])
+    assert (volume / "ledger").read_text() == "an entry"
+    assert (record.parent / "upper/notes").read_text() == "a note"
+
+
+async def test_the_last_build_and_its_tenant_can_be_read(tenant: Path) -> None:
+    view = await stored_objects(tenant)
+    [access] = view.find(Access)
+    [service] = view.find(Service, name="books_app")
+    caller = Caller(name=access.name, via="access", role=access.role, stacks=access.stacks)
+    last_builds = LastBuilds(tenant / "builds/last-builds.json")
+    last_builds.open()
+    images = ImageService(DaemonConfig(state_dir=tenant))
+    await images.open()
+    try:
+        last_builds.forget_removed(images.records())
+        steps = {step.key for step in images.build_cache}
+        image = load_from_store(images, service.spec.task_template.container_spec.image)
+    finally:
+        await images.close()
+    [cache_mount] = os.listdir(tenant / "builds/mounts")
+    assert len(steps) == 4
+    assert last_builds.used_keys() == {cache_mount, *steps}
+    assert image_owner.is_trusted(image, caller.tenant_key)
+    assert not image_owner.is_trusted(image, "")
+
+
+async def test_the_rights_approvals_and_build_arguments_of_a_role_can_be_read(tenant: Path) -> None:
+    view = await stored_objects(tenant)
+    [access] = view.find(Access)
+    [stack] = view.find(Stack, name="books")
+    [approval] = stack.inputs.approvals
+    assert approval.env_from == access.env_from == ("staging",)
+    assert approval.items == ("options", "variable EDITION")
+    assert stack.inputs.build_variables == ("EDITION",)
+    assert "build argument EDITION" in stack.inputs.build_digests["app"]
+
+
+async def test_the_options_of_a_single_route_can_be_read(tenant: Path) -> None:
+    [service] = (await stored_objects(tenant)).find(Service, name="portal")
+    labels = extensions.parse_labels(service.spec)
+    public, admin = (labels.options.of(route.group).settings for route in labels.routes)
+    assert (public.allow, public.rate_limit.requests) == ((), 300)
+    assert (admin.allow, admin.rate_limit) == (("192.0.2.0/24",), None)
+
+
+async def test_the_variables_of_a_removed_stack_can_be_read(tenant: Path) -> None:
+    [stack] = [stack for stack in (await stored_objects(tenant)).find(Stack) if stack.leftover]
+    values = {
+        line.name: line.text for file in stack.leftover.inputs.files for line in file.variables
+    }
+    assert values == {"COLOR": "blue", "TOKEN": "a token"}
+    assert stack.leftover.readers == ("user:root",)
