@@ -35,7 +35,7 @@ def has_logged(machine: Machine, text: str) -> bool:
     return text in machine.log.read_text(errors="replace")
 
 
-@pytest.mark.parametrize("old", ["0.1.0", "0.5.0"])
+@pytest.mark.parametrize("old", ["0.1.0", "0.6.0"])
 def test_an_old_worker_is_refused_and_keeps_its_containers(upgrade: Upgrade, old: str) -> None:
     upgrade.up(old, machines=2, managers=1)
     manager, worker = upgrade.cluster.machines

@@ -26,7 +26,9 @@ services:
     volumes: [./app.conf:/app.conf:ro]
     deploy:
       update_config: {monitor: 1s}
-      labels: {shoal.route: "shop.test:80,closed.test:80"}
+      labels:
+        shoal.route: shop.test:80, closed.test:80, staff=staff.test:80
+        shoal.route.staff.allow: 192.0.2.1
   admin:
     <<: *web
     deploy:
@@ -39,7 +41,13 @@ services:
       labels: {shoal.route: "office.test:80", shoal.route.allow: 192.168.0.0/16}
 """
 # The lab's switch is in 192.168.0.0/16, so it may enter office.test, also during its maintenance.
-STATUSES = {"shop.test": 200, "closed.test": 503, "admin.test": 403, "office.test": 200}
+STATUSES = {
+    "shop.test": 200,
+    "closed.test": 503,
+    "staff.test": 403,
+    "admin.test": 403,
+    "office.test": 200,
+}
 
 
 @pytest.mark.parametrize("first", ["manager", "worker"])

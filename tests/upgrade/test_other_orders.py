@@ -64,7 +64,7 @@ def test_a_cluster_of_the_first_release_gets_each_release_in_turn(old_cluster: U
         written = stored(old_cluster.manager)
         for machine in old_cluster.documented_order():
             old_cluster.change(machine, version)
-        if version == PRESENT:  # the `finish` of an earlier upgrade must not finalize this one
+        if version == "0.7.0":  # the first release that drops the `finish` of an earlier upgrade
             assert written["cluster"]["Spec"]["Labels"].pop("shoal.upgrade") == "finish"
             wait_until(lambda: "shoal.upgrade" not in labels(old_cluster), "it is dropped", 30)
         check(old_cluster, written)
