@@ -49,6 +49,8 @@ class Machine:
         self.memory = 8 * GB
         self.disk = 100 * GB
         self.disk_available = 80 * GB
+        # Fields of its `NodeDescription` in which it differs, such as its platform or plugins.
+        self.description: dict[str, Any] = {}
         self.is_on = False
         self.is_cut_off = False
         self.shim = Shim(self)

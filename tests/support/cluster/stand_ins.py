@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any
 import aiohappyeyeballs
 import pytest
 from aiohttp import web_app
+from msgspec.structs import replace
 
 from cli.client.connection import UnixConnection
 from cli.waiting.drain import wait_drained
@@ -38,6 +39,7 @@ from manager.ca import authority
 from manager.raft.node import RaftNode
 from manager.raft.storage import FileStorage
 from manager.raft.wal_preallocation import SegmentPreallocator
+from node import agent_factory
 from node.daemon import Daemon
 from node.host import address
 from node.host.disk_space_monitor import DiskSpaceMonitor
@@ -53,7 +55,7 @@ from tests.support.fakes.memory_proposer import START
 from tests.support.inline import run_inline
 from tests.support.simulation.virtual_time import VirtualTimeLoop
 from worker.agent.executor import EngineExecutor
-from worker.engine import start_preflight
+from worker.engine import container_create, start_preflight
 from worker.engine.apparmor import AppArmor
 from worker.engine.filesystem.tmpfs_files import TmpfsFiles
 from worker.engine.memory_slots import MemorySlots
@@ -101,6 +103,7 @@ def install(patch: Patch, cluster: "SimulatedCluster", root: Path) -> None:
     _replace_containers(patch)
     _replace_measurements(patch)
     _replace_terminal(patch, cluster, root)
+    cluster.proxies.install(patch)
 
 
 def _replace_processes(patch: Patch, loop: VirtualTimeLoop) -> None:
@@ -225,6 +228,13 @@ def _replace_disk(patch: Patch, cluster: "SimulatedCluster") -> None:
             path for path in paths if path.startswith(shared) or not path.startswith(hidden)
         )
 
+    def check_bind_source(point: Any, make: bool) -> None:
+        """Only pretend to create a directory such as /srv/data, which would be the real one."""
+        if not make or Path(point.source).is_relative_to(cluster.shared):
+            check_source(point, make)
+
+    check_source = container_create._check_source
+    patch.setattr(container_create, "_check_source", check_bind_source)
     find_existing = host_paths.find_existing
     patch.setattr(host_paths, "find_existing", find_on_machine)
     connect = sqlite3.connect
@@ -289,6 +299,11 @@ def _replace_measurements(patch: Patch) -> None:
     def disk_capacity(_: object) -> tuple[int, int]:
         return current_machine().disk, current_machine().disk_available
 
+    def describe_machine(description: Any) -> object:
+        return replace(describe(description), **current_machine().description)
+
+    describe = agent_factory._Description.now
+    patch.setattr(agent_factory._Description, "now", describe_machine)
     for guard in (MemoryGuard, DiskGuard):
         patch.setattr(guard, "open", _do_nothing)
     for watcher in (MemoryGuard, DiskGuard, DiskSpaceMonitor, ImageCleaner):
