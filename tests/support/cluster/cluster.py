@@ -30,6 +30,7 @@ from tests.support.cluster import stand_ins, visitors
 from tests.support.cluster.command import Command, Result
 from tests.support.cluster.machine import Machine
 from tests.support.cluster.network import INTERNET, Network, Transport, os_error
+from tests.support.cluster.proxy import Proxies
 from tests.support.cluster.registry import Registry
 from tests.support.cluster.shim import Process
 from tests.support.waiting import until
@@ -37,6 +38,7 @@ from tests.support.waiting import until
 ROOT = Caller(name="root", via="user", role=AccessRole.ADMIN, stacks=(ALL_STACKS,))
 # Raft's ticks are most of an idle cluster's CPU time, and a manager without peers needs few.
 LONE_MANAGER = RaftTiming(heartbeat_ms=4000, election_min_ms=12_000, election_max_ms=24_000)
+WITH_PEERS = RaftTiming()
 _MEMORY_DISK = Path("/dev/shm")
 
 
@@ -51,6 +53,7 @@ class SimulatedCluster:
         self.machines: list[Machine] = []
         self.network = Network()
         self.network.find_forwarded = partial(visitors.find_published, self)
+        self.proxies = Proxies(self)
         self.registry = Registry()
         self.network.listen(INTERNET, 443).serve(lambda _: self.registry.server())
         self.project = root / "project"  # where commands run; the machines do not have it
@@ -230,7 +233,7 @@ async def simulated_cluster(
 
     Without a `seed`, ids ascend, so that a tie is broken in the same way after a change of the
     product. `settings` are those of all daemons; if a lone manager will get peers, give it
-    `raft=RaftTiming()`. A traceback in a daemon's log fails the test.
+    `raft=WITH_PEERS`. A traceback in a daemon's log fails the test.
     """
     if managers == 1:
         settings.setdefault("raft", LONE_MANAGER)

@@ -74,6 +74,12 @@ class Process:
         age_s = self._loop.time() - self.started_s
         return min(age_s, self.program.boot_s) + age_s * self.program.cpus
 
+    @property
+    def volumes(self) -> dict[str, str]:
+        """The name of each volume, or the source of a bind mount, by its path in the container."""
+        mounts = (mount for mount in self.record.mounts if mount.type in ("bind", "volume"))
+        return {mount.destination: mount.name or mount.source for mount in mounts}
+
     def path(self, inside: str) -> Path:
         """Return where the container's path `inside` is on its machine, leaving out the image."""
         wanted = PurePosixPath(inside)
