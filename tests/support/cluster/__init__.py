@@ -11,5 +11,7 @@ Only what a daemon gets from its machine is simulated. See docs/development/simu
     shim.py             the processes of containers
     registry.py         images, and how their programs behave
     visitors.py         answers at published ports, and says which services serve
+    proxy.py            answers at routes: `cluster.proxies.visit(HOST)`
+    haproxy.py          the maps and servers of one proxy
     stand_ins.py        puts all these in place of the kernel, the clock and child processes
 """

@@ -64,6 +64,8 @@ def measuring_gaps(cluster: "SimulatedCluster") -> Iterator[dict[str, float]]:
 
 def find_published(cluster: "SimulatedCluster", address: str, port: int) -> Listener | None:
     """Return a web server if the machine at `address` forwards `port` to a process that listens."""
+    if routed := cluster.proxies.find_listener(address, port):
+        return routed
     for machine in cluster.machines:
         if machine.address == address and (process := next(_backends(machine, port), None)):
             listener = contextvars.Context().run(Listener, address, port)
