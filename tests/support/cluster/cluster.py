@@ -146,7 +146,9 @@ class SimulatedCluster:
             self.command = Command(partial(self.connect_to_api, caller=caller))
             arguments = ["-H", host, *shlex.split(line), *words]
             try:
-                return await self.command.run(arguments, directory or self.project, env or {}, stdin)
+                return await self.command.run(
+                    arguments, directory or self.project, env or {}, stdin
+                )
             finally:
                 self.command = None
 
@@ -249,7 +251,8 @@ async def simulated_cluster(
         crash_log = _CrashLog(cluster.crashes)
         logging.root.addHandler(crash_log)
         try:
-            await cluster._form(managers, workers)
+            if managers:  # or else the test adds all machines
+                await cluster._form(managers, workers)
             yield cluster
             assert not cluster.crashes, cluster.crashes[0]
         finally:

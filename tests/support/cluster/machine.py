@@ -38,7 +38,7 @@ class Machine:
         self.name = name
         self.address = address
         self.config = DaemonConfig(
-            hostname=name,
+            hostname=settings.pop("hostname", name),
             state_dir=root / "state",
             run_dir=root / "run",
             cgroup_root=root / "cgroup",
@@ -51,6 +51,7 @@ class Machine:
         self.disk_available = 80 * GB
         # Fields of its `NodeDescription` in which it differs, such as its platform or plugins.
         self.description: dict[str, Any] = {}
+        self.directories: dict[str, Path] = {}  # see `make_directory`
         self.is_on = False
         self.is_cut_off = False
         self.shim = Shim(self)
@@ -79,6 +80,11 @@ class Machine:
     @property
     def is_responsive(self) -> bool:
         return self.is_reachable and not self.process.is_stopped
+
+    def make_directory(self, path: str) -> None:
+        """Give this machine its own directory for bind mounts of `path`, such as /srv/files."""
+        self.directories[path] = self.config.state_dir.parent / "binds" / path.lstrip("/")
+        self.directories[path].mkdir(parents=True)
 
     def new_rng(self, purpose: str) -> random.Random:
         """Return numbers that do not depend on how many others have been drawn."""

@@ -236,7 +236,7 @@ class Network:
             if listener.tls is not None:
                 client_tls, server_tls = _handshake(ssl, listener.tls, server_hostname)
         near = self.connect(local_address(), target, listener, ssl_object=server_tls)
-        near.extra.update(ssl_object=client_tls)
+        near.extra.update(ssl_object=client_tls, listener=listener)
         protocol = make_protocol()
         near.attach(protocol)
         return near, protocol
@@ -286,6 +286,16 @@ class Network:
 async def start_connection(addr_infos: list[Any], **_: object) -> _Address:
     """Take the place of the function with which aiohttp opens a socket."""
     return _Address(*addr_infos[0][4][:2])
+
+
+async def start_tls(
+    transport: Transport, _: object, context: ssl.SSLContext, **options: Any
+) -> Transport:
+    """Take the place of the event loop's method, for a client that only reads the certificate."""
+    server_context = transport.extra["listener"].tls
+    tls = _handshake(context, server_context, options.get("server_hostname"))[0]
+    transport.extra.update(ssl_object=tls)
+    return transport
 
 
 def getaddrinfo(host: str, port: int, *_: object, **__: object) -> list[Any]:

@@ -88,7 +88,8 @@ class Process:
                 return self.machine.config.run_dir / "files" / self.record.id / str(number)
         for mount in sorted(self.record.mounts, key=lambda mount: mount.destination, reverse=True):
             if mount.type in ("bind", "volume") and wanted.is_relative_to(mount.destination):
-                return Path(mount.source, mount.subpath, wanted.relative_to(mount.destination))
+                source = self.machine.directories.get(mount.source, mount.source)
+                return Path(source, mount.subpath, wanted.relative_to(mount.destination))
         return self._directory / "upper" / wanted.relative_to("/")
 
     def write(self, inside: str, text: str) -> None:

@@ -170,6 +170,7 @@ def _replace_sockets(patch: Patch, loop: VirtualTimeLoop, cluster: "SimulatedClu
     patch.setattr(socket, "getaddrinfo", network.getaddrinfo)
     patch.setattr(aiohappyeyeballs, "start_connection", network.start_connection)
     patch.setattr(loop, "create_connection", cluster.network.create_connection)
+    patch.setattr(loop, "start_tls", network.start_tls)
     patch.setattr(loop, "create_server", create_server)
     patch.setattr(ClusterServer, "start_accepting", _accept_peers)
     patch.setattr(Daemon, "_open_sockets", lambda *_, **__: [current_machine().api_socket])
@@ -230,6 +231,8 @@ def _replace_disk(patch: Patch, cluster: "SimulatedCluster") -> None:
 
     def check_bind_source(point: Any, make: bool) -> None:
         """Only pretend to create a directory such as /srv/data, which would be the real one."""
+        if point.source in current_machine().directories:
+            return
         if not make or Path(point.source).is_relative_to(cluster.shared):
             check_source(point, make)
 
