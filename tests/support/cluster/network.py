@@ -288,14 +288,11 @@ async def start_connection(addr_infos: list[Any], **_: object) -> _Address:
     return _Address(*addr_infos[0][4][:2])
 
 
-async def start_tls(
-    transport: Transport, _: object, context: ssl.SSLContext, **options: Any
-) -> Transport:
-    """Take the place of the event loop's method, for a client that only reads the certificate."""
+def start_tls(transport: Transport, context: ssl.SSLContext, **options: Any) -> None:
+    """Shake hands on an open connection, for a client that only reads the certificate."""
     server_context = transport.extra["listener"].tls
     tls = _handshake(context, server_context, options.get("server_hostname"))[0]
     transport.extra.update(ssl_object=tls)
-    return transport
 
 
 def getaddrinfo(host: str, port: int, *_: object, **__: object) -> list[Any]:

@@ -19,7 +19,7 @@ from manager.acme.acme_client import AcmeClient
 from manager.acme.authority_protocol import Failure
 from tests.support.cluster.daemon_process import CURRENT, current_machine
 from tests.support.cluster.haproxy import HAProxy
-from tests.support.cluster.network import Listener, local_address, os_error
+from tests.support.cluster.network import Listener, local_address, os_error, start_tls
 from tests.support.cluster.shim import Process
 from worker.proxy.haproxy_control import HAProxyControl, HAProxyNotRunning
 
@@ -93,7 +93,7 @@ class Proxies:
         loop = asyncio.get_running_loop()
         real_connect = loop.sock_connect
         patch.setattr(loop, "sock_connect", sock_connect)
-        patch.setattr(asyncio.StreamWriter, "start_tls", _refuse_tls)
+        patch.setattr(asyncio.StreamWriter, "start_tls", _start_tls)
         patch.setattr(HAProxyControl, "request", request)
         patch.setattr(HAProxyControl, "pid", master_pid)
         patch.setattr(AcmeClient, "register", _miss_authority)
@@ -130,8 +130,10 @@ def _proxy_process(machine: "Machine") -> Process:
     raise os_error(errno.ECONNREFUSED)
 
 
-async def _refuse_tls(writer: Any, *_: object, **__: object) -> None:
-    assert CURRENT not in writer.transport.peer.context, "TLS with a daemon has to begin at once"
+async def _start_tls(writer: Any, context: ssl.SSLContext, **options: Any) -> None:
+    if CURRENT in writer.transport.peer.context:  # a daemon, and not a proxy
+        start_tls(writer.transport, context, **options)
+        return
     raise ssl.SSLError("simulated programs have no certificates")
 
 

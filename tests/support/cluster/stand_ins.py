@@ -170,7 +170,6 @@ def _replace_sockets(patch: Patch, loop: VirtualTimeLoop, cluster: "SimulatedClu
     patch.setattr(socket, "getaddrinfo", network.getaddrinfo)
     patch.setattr(aiohappyeyeballs, "start_connection", network.start_connection)
     patch.setattr(loop, "create_connection", cluster.network.create_connection)
-    patch.setattr(loop, "start_tls", network.start_tls)
     patch.setattr(loop, "create_server", create_server)
     patch.setattr(ClusterServer, "start_accepting", _accept_peers)
     patch.setattr(Daemon, "_open_sockets", lambda *_, **__: [current_machine().api_socket])
