@@ -72,6 +72,7 @@ from worker.runtime.cgroups.base import SupportedLimits
 from worker.runtime.cgroups.v2 import CgroupV2
 from worker.runtime.seccomp.default import FilterCache
 from worker.volumes import host_paths
+from worker.volumes.mount import MountFailure, attach
 
 if TYPE_CHECKING:
     from tests.support.cluster.cluster import SimulatedCluster
@@ -247,6 +248,9 @@ def _replace_disk(patch: Patch, cluster: "SimulatedCluster") -> None:
     patch.setitem(FileStorage.__init__.__kwdefaults__, "segment_bytes", 1 << 18)
     patch.setattr(SegmentPreallocator, "prepare_spare", _ignore)
     patch.setattr(TmpfsFiles, "_mount", make_directory)
+    # As root, a volume with options would be mounted on the real machine.
+    refusal = MountFailure(errno.EPERM, "simulated machines mount nothing")
+    replace_everywhere(patch, attach, lambda *_: refusal)
 
 
 def _replace_containers(patch: Patch) -> None:
