@@ -73,6 +73,12 @@ class Registry:
         reference = parse(name)
         self._tags[reference.path, reference.tag] = None
 
+    def digest_of(self, name: str) -> str:
+        reference = parse(name)
+        manifest = self._find(f"/v2/{reference.path}/manifests/{reference.tag}")
+        assert manifest is not None, f"{name} was removed"
+        return digest(manifest)
+
     def program_of(self, image_id: str) -> Program:
         return self._programs.get(image_id, _SERVER)
 
