@@ -10,6 +10,8 @@ Only what a daemon gets from its machine is simulated. See docs/development/simu
     overlay.py          takes the place of a node's network controller
     shim.py             the processes of containers
     registry.py         images, and how their programs behave
+    image_layers.py     merges the layers of an image without a mount
+    queries.py          finds nodes, tasks and processes by name
     visitors.py         answers at published ports, and says which services serve
     proxy.py            answers at routes: `cluster.proxies.visit(HOST)`
     haproxy.py          the maps and servers of one proxy

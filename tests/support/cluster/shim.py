@@ -92,6 +92,15 @@ class Process:
                 return Path(source, mount.subpath, wanted.relative_to(mount.destination))
         return self._directory / "upper" / wanted.relative_to("/")
 
+    def read(self, inside: str) -> str:
+        """Return the text of the container's file `inside`, which may be the image's."""
+        path = self.path(inside)
+        places = [path]
+        if path.is_relative_to(self._directory):
+            layers = self.machine.daemon.images.lower_dirs(self.record.image_id)
+            places += [layer / inside.lstrip("/") for layer in layers]
+        return next(filter(Path.exists, places), path).read_text()
+
     def write(self, inside: str, text: str) -> None:
         path = self.path(inside)
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -192,6 +201,8 @@ class Shim:
             case "forget":
                 if container in self.processes and not self.processes[container].is_running:
                     del self.processes[container]
+            case "attach":
+                pass  # the client sees the end of the output at once
             case "follow":
                 pass  # each line is announced anyway
             case _:

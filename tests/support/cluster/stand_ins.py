@@ -48,6 +48,7 @@ from node.listeners.cluster_server import ClusterServer
 from node.listeners.unauthenticated_limits import UnauthenticatedConnection
 from tests.support.cluster import daemon_process, network
 from tests.support.cluster.daemon_process import CURRENT, current_machine
+from tests.support.cluster.image_layers import open_merged_copy
 from tests.support.cluster.network import Listener, os_error
 from tests.support.cluster.overlay import SimulatedNetworks
 from tests.support.cluster.product_names import replace_everywhere
@@ -102,6 +103,7 @@ def install(patch: Patch, cluster: "SimulatedCluster", root: Path) -> None:
     _replace_sockets(patch, loop, cluster)
     _replace_disk(patch, cluster)
     _replace_containers(patch)
+    _replace_image_mounts(patch, root)
     _replace_measurements(patch)
     _replace_terminal(patch, cluster, root)
     cluster.proxies.install(patch)
@@ -251,6 +253,11 @@ def _replace_disk(patch: Patch, cluster: "SimulatedCluster") -> None:
     # As root, a volume with options would be mounted on the real machine.
     refusal = MountFailure(errno.EPERM, "simulated machines mount nothing")
     replace_everywhere(patch, attach, lambda *_: refusal)
+
+
+def _replace_image_mounts(patch: Patch, root: Path) -> None:
+    for module in ("worker.engine.filesystem.changes", "worker.volumes.populate_from_image"):
+        patch.setattr(f"{module}.create_overlay", functools.partial(open_merged_copy, root))
 
 
 def _replace_containers(patch: Patch) -> None:
