@@ -17,8 +17,14 @@ from lab.cluster import Cluster
 from tests.integration.machine_network import process_listening
 from tests.support.fakes import fake_csi
 from tests.support.lab.docker_cli import Docker
+from tests.support.lab.matrices import split_cases
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
+CLIENTS = split_cases(["debian", "newest"], in_ci=["newest"])
+pytestmark = [
+    pytest.mark.root,
+    pytest.mark.timeout(300),
+    pytest.mark.parametrize("program", CLIENTS, indirect=True, scope="module"),
+]
 
 
 SETTINGS = {  # settings of the machines' daemons

@@ -144,7 +144,7 @@ def cluster(
     if not is_listed(request.path, SHARE_TMP_PATH):
         examples = request.config.rootpath / "examples"
         hide_from_machines(cluster, tmp_path_factory.getbasetemp(), examples)
-    if hasattr(request, "param"):  # from `BOTH_VERSIONS`
+    if hasattr(request, "param"):  # from `both_versions`
         install_on_machines(cluster, request.param)
     try:
         yield cluster

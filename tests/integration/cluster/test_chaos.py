@@ -4,6 +4,7 @@
 """
 
 import random
+from collections.abc import Iterator
 
 import pytest
 
@@ -27,22 +28,33 @@ ELSEWHERE = {
 LONG = {"unreliable cable", VOLUMES}
 # steps that the users of a storm, or the step "removed and killed", contain
 CONTAINED = {"scale", "service recreated"}
+IN_CI = ["leader killed in update", "daemon and keeper killed", "all off"]
 
 
-def test_the_cluster_recovers_from_each_failure(cluster: Cluster) -> None:
+@pytest.fixture(scope="module")
+def chaos(cluster: Cluster) -> Iterator[Chaos]:
+    chaos = Chaos(cluster, random.Random(SEED), lambda line: print(line, flush=True))  # noqa: T201
+    chaos.begin()
+    yield chaos
+    chaos.end()
+
+
+def test_the_cluster_recovers_from_kills_and_a_power_failure(chaos: Chaos) -> None:
     """After each failure, the cluster returns to a correct state.
 
     Each slot has one running task. Only the containers of tasks run. Exactly these tasks are in
     DNS, and answer at the virtual IP and at the published port of each machine. No two tasks have
-    the same address. No daemon logs an error or uses more and more memory. After the storm, all
-    that was acknowledged exists, and each volume had one writer at a time.
+    the same address. No daemon logs an error or uses more and more memory.
     """
-    chaos = Chaos(cluster, random.Random(SEED), lambda line: print(line, flush=True))  # noqa: T201
+    chaos.run(IN_CI)
+
+
+@pytest.mark.release_check
+def test_the_cluster_recovers_from_a_storm_and_each_other_failure(chaos: Chaos) -> None:
+    """After the storm, all acknowledged data exists, and each volume had one writer at a time."""
     chaos.faults = sorted(set(FAULTS) - ELSEWHERE)
-    names = sorted(set(chaos.steps) - {STORM, *FAULTS} - ELSEWHERE - LONG - CONTAINED)
-    chaos.begin()
+    names = sorted(set(chaos.steps) - {STORM, *FAULTS, *IN_CI} - ELSEWHERE - LONG - CONTAINED)
     chaos.run([STORM, *random.Random(SEED).sample(names, len(names))])
-    chaos.end()
 
 
 def test_the_check_of_a_volume_finds_lost_lines_and_a_second_writer() -> None:

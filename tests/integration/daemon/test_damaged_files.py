@@ -8,6 +8,7 @@ import pytest
 from lab import images
 from lab.api import wait_until
 from lab.namespaces import LabError
+from tests.support.lab.matrices import split_cases
 from worker.volumes import per_copy_metadata_file
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
@@ -166,7 +167,7 @@ def node(cluster):
     return Node(cluster)
 
 
-@pytest.mark.parametrize("shift", range(len(DAMAGES)))
+@pytest.mark.parametrize("shift", split_cases(range(len(DAMAGES)), in_ci=[0]))
 @pytest.mark.parametrize("of_copies", [False, True], ids=["files", "copies"])
 def test_a_node_starts_although_all_its_files_are_damaged(node, of_copies, shift):
     """For each `shift`, a file is damaged in another way."""

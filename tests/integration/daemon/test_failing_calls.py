@@ -9,6 +9,7 @@ import pytest
 from lab.cluster import Cluster
 from tests.support import registry
 from tests.support.finders.failing.trial import Bench, Case, bench
+from tests.support.lab.matrices import split_cases
 
 pytestmark = [
     pytest.mark.skipif(platform.machine() != "x86_64", reason="the tracer knows only x86-64"),
@@ -31,7 +32,7 @@ pull: EIO at daemon sync state/images #1
 pull: cancel at daemon rename state/images/.index.json.new #1
 network-remove: EMFILE at daemon pipe #2
 remove: kill at daemon rename state/containers/* #1
-"""
+""".strip().splitlines()
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +41,7 @@ def machine(lab_allowed: None) -> Iterator[Bench]:
         yield machine
 
 
-@pytest.mark.parametrize("case", CASES.strip().splitlines())
+@pytest.mark.parametrize("case", split_cases(CASES, in_ci=CASES[::4]))
 def test_the_error_is_clear_nothing_leaks_and_a_second_try_works(machine: Bench, case: str) -> None:
     result = machine.run(Case.parse(case))
     assert result.has_hit, f"the call was not made; these were: {[*result.seen]}"

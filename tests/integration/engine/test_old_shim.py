@@ -18,6 +18,7 @@ from tests.integration.engine.shim_program import code_of
 from tests.support.fakes.fake_node import EngineNode, engine_node
 from tests.support.formats import old_release
 from tests.support.inside import begin, inside
+from tests.support.lab.matrices import split_cases
 from worker.runtime import cgroups, shim_client, shim_version
 
 pytestmark = pytest.mark.root
@@ -37,7 +38,7 @@ class Upgraded(NamedTuple):
     sleeper: str
 
 
-@pytest.fixture(params=release.COMMITS)
+@pytest.fixture(params=split_cases(release.COMMITS, in_ci=[FIRST, release.LAST]))
 def version(request: pytest.FixtureRequest) -> str:
     return request.param
 
@@ -131,7 +132,7 @@ async def test_a_new_daemon_works_with_an_old_shim(upgraded: Upgraded) -> None:
     assert engine.shim_pid == upgraded.shim
 
 
-@pytest.mark.parametrize("version", list(release.COMMITS)[1:])
+@pytest.mark.parametrize("version", split_cases(list(release.COMMITS)[1:], in_ci=[release.LAST]))
 async def test_an_old_shim_loads_the_new_code_and_keeps_its_containers(
     upgraded: Upgraded,
 ) -> None:

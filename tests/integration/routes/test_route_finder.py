@@ -7,6 +7,7 @@ import pytest
 from tests.support.finders.route_finder.case import Case, draw
 from tests.support.finders.route_finder.ends import Finding
 from tests.support.finders.route_finder.runs import run
+from tests.support.lab.matrices import split_cases
 from worker.proxy import haproxy_config
 
 PAUSED = "download", "page"
@@ -24,7 +25,7 @@ KEPT = {
 }
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", split_cases(range(12), in_ci=range(3)))
 def test_a_route_gives_what_a_direct_connection_gives(haproxy: Path, seed: int) -> None:
     run(draw(seed), haproxy)
 

@@ -21,10 +21,10 @@ from lab import routes
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.routes import Client
-from tests.support.lab.haproxy_versions import BOTH_VERSIONS
+from tests.support.lab.haproxy_versions import both_versions
 from worker.proxy.node_proxy import SETTLE_S
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(300), BOTH_VERSIONS]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(300), both_versions(in_ci="3.0")]
 
 # Arguments: the seconds before it listens at each of two ports, and the address. A PUT lasts until
 # the client sends its body, and a POST begins a stream.

@@ -18,9 +18,9 @@ from lab.api import UnixConnection, patience, wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
 from lab.routes import Client, service
-from tests.support.lab.haproxy_versions import BOTH_VERSIONS
+from tests.support.lab.haproxy_versions import both_versions
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(300), BOTH_VERSIONS]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(300), both_versions(in_ci="system")]
 
 FIRST, SECOND = (routes.certificate("*.safe.test") for _ in range(2))
 

@@ -17,9 +17,9 @@ from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
 from lab.routes import Client
-from tests.support.lab.haproxy_versions import BOTH_VERSIONS
+from tests.support.lab.haproxy_versions import both_versions
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(300), BOTH_VERSIONS]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(300), both_versions(in_ci="system")]
 
 
 def shoal(machine: Machine, *words: str, given: str = "") -> str:

@@ -6,10 +6,14 @@ import pytest
 
 from lab import routes
 from lab.cluster import Cluster
+from tests.support.lab.matrices import split_cases
 from tests.support.local_proxy import PROGRAMS
 
-# For `pytestmark`: the module runs on two labs, one after the other.
-BOTH_VERSIONS = pytest.mark.parametrize("cluster", PROGRAMS, indirect=True, scope="module")
+
+def both_versions(*, in_ci: str) -> pytest.MarkDecorator:
+    """Return a marker that runs a module on a lab for each version. CI runs only one of them."""
+    versions = split_cases(PROGRAMS, in_ci=[in_ci])
+    return pytest.mark.parametrize("cluster", versions, indirect=True, scope="module")
 
 
 def require_program(name: str) -> Path:
