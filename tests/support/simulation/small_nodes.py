@@ -1,4 +1,4 @@
-"""Nodes with little memory under the leader's real loops, one simulated second at a time.
+"""Nodes with little memory under all loops of the leader, one simulated second at a time.
 
 An image says how its tasks behave: "app:400" grows to 400 MiB, "leak:5" grows by 5 MiB each second,
 and "broken:400" exits at its start. "bursts:400" has 100 MiB, and 400 for five seconds in each
@@ -15,25 +15,19 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from common.ids import IdGenerator
 from common.model.cluster import Cluster
 from common.model.node import Node, NodeState
 from common.model.service import ReplicatedService, Service, ServiceMode, UpdateConfig
 from common.model.task import Task, TaskState
 from common.protocol.node_resources import ResourceReport, TaskMemory
 from common.reason_codes import NODE_MEMORY, Cause, Reason
-from manager.api.services import Services
-from manager.deployments.compose_rules import ComposeRules
 from manager.dry_run.planner import DryRunPlan, Planner
-from manager.leader_loops import service_loops
-from manager.orchestrator.task_reaper import Reaper
-from manager.scheduler.resource_reports import ResourceReports
-from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Tx
 from tests.support import build
 from tests.support.fakes.fake_agents import image_of
 from tests.support.fakes.memory_proposer import LoopClock, memory_store
 from tests.support.simulation.loops import Loops
+from tests.support.simulation.product_leader import manager_components
 from worker.pressure.resource_reporter import ResourceReporter
 from worker.proxy import http_error_grace
 from worker.proxy.http_status_check import BadResponse
@@ -53,8 +47,7 @@ class SmallNodes:
         self.is_guarded = True
         self.store = memory_store()
         self.kills: list[Task] = []
-        self._ids = IdGenerator(random.Random(1))
-        self.services = Services(self.store, self._ids, LoopClock())
+        self._rng = random.Random(1)
         self._ages: dict[str, int] = {}  # of the tasks that have a process
         self._reporters = {id: ResourceReporter(partial(self._measure, id)) for id in memory}
         self.extra: dict[str, int] = {}  # MiB that each task of a service takes on top, by its name
@@ -72,9 +65,10 @@ class SmallNodes:
         pass
 
     def new_leader(self) -> None:
-        self.reports = ResourceReports()
-        loops = service_loops(self._ids, Scheduler(self.reports, stacks=ComposeRules()))
-        self.loops = Loops(self.store, *loops, Reaper())
+        components = manager_components(self.store, self._rng)
+        self.services = components.api.services
+        self.reports = components.api.resource_reports
+        self.loops = Loops(self.store, *components.create_leader_components().loops)
 
     async def create(self, name: str, image: str, **settings: Any) -> None:
         await self.services.create(build.service(name, image=image, **settings).spec)
