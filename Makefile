@@ -86,7 +86,7 @@ test-rest: ## what CI runs after `make test`: simulations, slow unit tests, the 
 behaviour-diff: setup ## print what has become worse since a commit: make behaviour-diff BASE=main, also SEEDS=100
 	@$(BIN)/python -m tests.support.behaviour_diff --base '$(BASE)' $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
 
-FINDERS := volume-finder project-finder route-finder release-finder advice-finder guard-finder role-finder chaos
+FINDERS := sim volume-finder project-finder route-finder release-finder advice-finder guard-finder role-finder chaos
 
 # `lab-tests` runs whole files, because a long case may need what an earlier test has set up.
 .PHONY: release-check
@@ -108,6 +108,8 @@ lint: setup ## ruff, mypy --strict, and no matching of messages
 WHEN_IDLE := ./tests/support/when_idle.sh
 MAIN_TESTS := tests/integration/test_main_job.py
 SLOW_UNIT_TESTS := slow or sweep or extra_programs
+# `make test` has run the other cases of the main job.
+LAB_CASES_OF_CI := -m 'not release_check' -k 'extra_programs or not $(notdir $(MAIN_TESTS))'
 # The project finder cannot wait for idle time: it runs the real command, which has time limits for git.
 PROJECT_FINDER_TESTS := tests/sim/test_project_finder.py
 
@@ -120,28 +122,27 @@ quick-tests: setup
 	$(PYTEST) -n auto --dist worksteal -m 'not ($(SLOW_UNIT_TESTS))' tests/unit
 
 real-time-tests: setup test-programs conda-programs
-	@$(MAKE) --jobs=1 --keep-going --output-sync=none MARKERS='not release_check' slow-tests kernel-tests lab-tests
+	@$(MAKE) --jobs=1 --keep-going --output-sync=none ARGS="$(LAB_CASES_OF_CI)" slow-tests kernel-tests lab-tests
 
 .PHONY: sim-tests
 sim-tests: setup ## run the simulations, in the CPU time that nothing else wants
 	$(WHEN_IDLE) $(PYTEST) -n 2 --dist worksteal --timeout 1800 --ignore=$(PROJECT_FINDER_TESTS) tests/sim
 
 .PHONY: slow-tests
-slow-tests: setup ## run the unit tests and the cases of the main job that `make test` leaves out (root)
+slow-tests: setup ## run the unit tests that `make test` leaves out
 	$(PYTEST) -n auto --dist worksteal -m '$(SLOW_UNIT_TESTS)' tests/unit
-	$(PYTEST) -m extra_programs $(MAIN_TESTS)
 
 .PHONY: kernel-tests
 kernel-tests: setup ## test networks, images and mounts against the real kernel (root)
-	$(PYTEST) -n auto --dist worksteal tests/kernel $(PROJECT_FINDER_TESTS)
+	$(PYTEST) -n 3 --dist worksteal tests/kernel $(PROJECT_FINDER_TESTS)
 
 # A lab uses about half a core. The files start in the order of tests/integration/conftest.py.
 LAB_WORKERS := 3
-LAB_TESTS := tests/released tests/integration tests/compat --ignore=$(MAIN_TESTS)
+LAB_TESTS := tests/released tests/integration tests/compat
 
 .PHONY: lab-tests
 lab-tests: setup ## run all tests on lab machines, also those that CI leaves out; or some: LAB_TESTS=FILE (root)
-	$(PYTEST) -n $(LAB_WORKERS) --dist loadfile --no-loadscope-reorder -m '$(MARKERS)' $(LAB_TESTS)
+	$(PYTEST) -n $(LAB_WORKERS) --dist loadfile --no-loadscope-reorder $(ARGS) $(LAB_TESTS)
 
 .PHONY: packages
 packages: ## install the Debian packages that the tests need (root)
