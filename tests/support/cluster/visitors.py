@@ -21,22 +21,24 @@ SAMPLE_S = 0.25
 def serving(cluster: "SimulatedCluster") -> list[Process]:
     """Return the processes that work, and to which a working node would send a request.
 
-    A task without an overlay network or a port of the routing mesh only has to work.
+    A task without an overlay network or a port of the routing mesh only has to work. The table
+    of a daemon that hangs or has ended is stale, so it counts only for tasks that no other has.
     """
-    listed = set()
-    active = set()
+    current: dict[str, bool] = {}
+    stale: dict[str, bool] = {}
     for machine in cluster.machines:
+        entries = current if machine.is_responsive else stale
         for item in machine.networks.table.items():
             if isinstance(item, OverlayEndpoint | IngressBackend):
-                listed.add(item.task_id)
-                if item.active and machine.is_reachable:
-                    active.add(item.task_id)
+                is_used = item.active and machine.is_reachable
+                entries[item.task_id] = is_used or entries.get(item.task_id, False)
+    is_active = stale | current
     return [
         process
         for process in cluster.running()
         if process.is_up and process.machine.is_reachable
         if process.program.is_healthy and process.program.http_status < 500
-        if process.task_id in active or process.task_id not in listed
+        if is_active.get(process.task_id, True)
     ]
 
 
