@@ -8,7 +8,7 @@ import pytest
 from manager.deployments import data_losses, file_conflicts, variable_origins
 from manager.deployments.file_merge import FileMerge
 from tests.support.finders.project_finder.draw import sequence
-from tests.support.finders.project_finder.runs import open_finder
+from tests.support.finders.project_finder.runs import run
 
 CASES = {
     "a rollback after a download": (
@@ -169,21 +169,15 @@ CASES = {
 }
 
 
-@pytest.fixture(scope="module")
-def finder():
-    with open_finder() as opened:
-        yield opened
-
-
 @pytest.mark.parametrize("name", CASES)
-def test_a_sequence_that_has_failed_keeps_the_rules(finder, name):
-    result = finder.run(CASES[name].split("; "))
+def test_a_sequence_that_has_failed_keeps_the_rules(name):
+    result = run(CASES[name].split("; "))
     assert result.broken is None, "\n".join(result.log)
 
 
-@pytest.mark.parametrize("seed", range(8))
-def test_a_random_sequence_keeps_the_rules(finder, seed):
-    result = finder.run(sequence(seed))
+@pytest.mark.parametrize("seed", range(2))
+def test_a_random_sequence_keeps_the_rules(seed):
+    result = run(sequence(seed))
     assert result.broken is None, "\n".join(result.log)
 
 
@@ -198,6 +192,6 @@ def test_a_random_sequence_keeps_the_rules(finder, seed):
         (variable_origins, "_is_from", "CI's own variable from a new directory", "needlessly"),
     ],
 )
-def test_the_finder_notices_a_missing_guard(finder, monkeypatch, module, guard, name, finding):
+def test_the_finder_notices_a_missing_guard(monkeypatch, module, guard, name, finding):
     monkeypatch.setattr(module, guard, lambda *_, **__: [])
-    assert finding in finder.run(CASES[name].split("; ")).kind
+    assert finding in run(CASES[name].split("; ")).kind

@@ -12,27 +12,20 @@ import time
 
 from tests.support.finders.arguments import SEEDS_HELP, parse_seeds
 from tests.support.finders.project_finder.draw import sequence
-from tests.support.finders.project_finder.runs import open_finder
-
-_BATCH = 50  # seeds for one start of the daemon
+from tests.support.finders.project_finder.runs import run, shrink
 
 
-def _try(seeds: list[int]) -> dict[int, str]:
-    """Return the kind of finding for each seed that fails."""
-    with open_finder() as finder:
-        kinds = {seed: finder.run(sequence(seed)).kind for seed in seeds}
-    return {seed: kind for seed, kind in kinds.items() if kind}
+def _try(seed: int) -> str:
+    return run(sequence(seed)).kind
 
 
 def _shrunk(seed: int) -> str:
-    with open_finder() as finder:
-        steps = finder.shrink(sequence(seed))
-        return f"STEPS='{'; '.join(steps)}'\n    {finder.run(steps).broken}"
+    steps = shrink(sequence(seed))
+    return f"STEPS='{'; '.join(steps)}'\n    {run(steps).broken}"
 
 
 def _replay(steps: list[str]) -> int:
-    with open_finder() as finder:
-        result = finder.run(steps)
+    result = run(steps)
     print(*result.log, result.broken or "the rules were kept", sep="\n")
     return int(result.broken is not None)
 
@@ -47,13 +40,12 @@ def main() -> int:
     if args.steps:
         return _replay([step.strip() for step in args.steps.split(";")])
     seeds = args.seeds
-    batches = [seeds[at : at + _BATCH] for at in range(0, len(seeds), _BATCH)]
     seeds_by_kind = collections.defaultdict(list)
     start_s = time.monotonic()
     gc.freeze()  # or the collector reads all modules again and again
     with concurrent.futures.ProcessPoolExecutor(args.processes) as pool:
-        for kinds in pool.map(_try, batches):
-            for seed, kind in kinds.items():
+        for seed, kind in zip(seeds, pool.map(_try, seeds), strict=True):
+            if kind:
                 seeds_by_kind[kind].append(seed)
                 print(f"seed {seed}: {kind}", flush=True)
         failed = sum(map(len, seeds_by_kind.values()))

@@ -6,6 +6,7 @@ import subprocess
 from pathlib import Path
 from typing import NamedTuple
 
+from common.model.access_control import ALL_STACKS, AccessRole, Caller
 from tests.support.finders.project_finder.project import STACK, Layout
 
 ROLE = "the role deploy"
@@ -55,11 +56,11 @@ class Checkout:
         return ROLE if self.is_role else self.directory.name
 
     @property
-    def caller(self) -> dict[str, object]:
+    def caller(self) -> Caller:
         if self.is_role:
-            return {"Name": "ci", "Via": "access", "Role": "deploy", "Stacks": [STACK]}
+            return Caller(name="ci", via="access", role=AccessRole.DEPLOY, stacks=(STACK,))
         name = "root" if "one-login" in self.layout.traits else self.owner
-        return {"Name": name, "Via": "access", "Role": "admin", "Stacks": ["*"]}
+        return Caller(name=name, via="access", role=AccessRole.ADMIN, stacks=(ALL_STACKS,))
 
     def files(self) -> dict[str, LocalFile]:
         shared = self.commit.files | self.edits

@@ -20,25 +20,27 @@ After a refusal, a command with +yes is repeated with --accept-losses, and one w
 other flags that were printed.
 """
 
-import contextlib
 import dataclasses
+import inspect
 import itertools
 import posixpath
 import re
 import shlex
 import shutil
 from collections.abc import Iterable, Sequence
-from pathlib import Path
+
+from msgspec.structs import replace
 
 from common.model.deployment import Deployment
 from common.model.service import Service
 from manager.deployments import history
+from tests.support.cluster.cluster import SimulatedCluster
+from tests.support.cluster.command import Result
+from tests.support.cluster.registry import Program
 from tests.support.finders.project_finder import variables
 from tests.support.finders.project_finder.checkouts import Checkout, Commit
-from tests.support.finders.project_finder.cluster import Answer, Cluster
 from tests.support.finders.project_finder.facts import ACCEPT, Broken, Command, Production, names
 from tests.support.finders.project_finder.judge import APPLICATION, Judge, Outcome
-from tests.support.finders.project_finder.node import BROKEN
 from tests.support.finders.project_finder.production import Observer
 from tests.support.finders.project_finder.project import FIRST_FILES, STACK, Layout
 from tests.support.finders.project_finder.stops import Reasons
@@ -49,10 +51,11 @@ _PRINTED_FLAG = re.compile(
     r"|--(?:path|rename-volume) (?:'[^']+'|[\w./:-]+=[\w./:-]*\w)"
 )
 _TRIES_MAX = 4
+_CRASHES = Program(exits_after_s=0, exit_code=1)
 
 
 class Team:
-    def __init__(self, cluster: Cluster, directory: Path, traits: Iterable[str], log: list[str]):
+    def __init__(self, cluster: SimulatedCluster, traits: Iterable[str], log: list[str]):
         self._cluster = cluster
         self._log = log
         self._counter = itertools.count(1)
@@ -64,7 +67,8 @@ class Team:
         for owner in ("ann", "bob", "ci"):
             is_export = owner == "ci" and "export" in layout.traits
             has_git = "git" in layout.traits and not is_export
-            self._checkouts[owner] = Checkout(owner, directory / owner, has_git, Commit(layout, {}))
+            directory = cluster.project / owner
+            self._checkouts[owner] = Checkout(owner, directory, has_git, Commit(layout, {}))
         ann = self._checkouts["ann"]
         first_files = [*FIRST_FILES]
         if "readme" in layout.traits:
@@ -75,14 +79,15 @@ class Team:
         for name in ("API_KEY", "DB_URL", "TOKEN", "MASTER"):
             self._env(ann, name)
 
-    def step(self, line: str) -> None:
+    async def step(self, line: str) -> None:
         self._log.append(line)
         verb, *words = line.split()
         act = getattr(self, f"_{verb.replace('-', '_')}")
-        if verb in ("app", "docker"):
-            act(*words)
+        subject = words[0] if verb in ("app", "docker") else self._checkouts[words[0]]
+        if inspect.iscoroutinefunction(act):
+            await act(subject, *words[1:])
         else:
-            act(self._checkouts[words[0]], *words[1:])
+            act(subject, *words[1:])
 
     def _text(self, author: str) -> str:
         return f"{author}-{next(self._counter)}"
@@ -200,10 +205,12 @@ class Team:
 
     # Commands
 
-    def _deploy(self, checkout: Checkout, *words: str) -> None:
-        self._deploy_with(checkout, words, Command("deploy", checkout.owner))
+    async def _deploy(self, checkout: Checkout, *words: str) -> None:
+        await self._deploy_with(checkout, words, Command("deploy", checkout.owner))
 
-    def _deploy_with(self, checkout: Checkout, words: Sequence[str], command: Command) -> None:
+    async def _deploy_with(
+        self, checkout: Checkout, words: Sequence[str], command: Command
+    ) -> None:
         is_first = not self._judge.releases
         if is_first and len(variables.offered_values(checkout)) < len(variables.NAMES):
             return
@@ -216,7 +223,8 @@ class Team:
             options.append("--rollback-on-failure")
         layout = checkout.layout
         if "fail" in words and not is_first:
-            layout = dataclasses.replace(layout, tag=layout.tag + BROKEN)
+            layout = dataclasses.replace(layout, tag=f"{layout.tag}-broken")
+            self._cluster.registry.push(f"web:{layout.tag}", _CRASHES)
         checkout.save(layout)
         command.who = checkout.sender
         command.has_git = checkout.has_git
@@ -228,12 +236,12 @@ class Team:
         if is_recalling and not checkout.is_role:
             reasons.has_untrusted_options = self._has_ci_chosen_options
         line = ["deploy", *options, *_OFFLINE, "--message=", STACK]  # spares two calls of git
-        if outcome := self._insist(checkout, line, command, words, reasons):
+        if outcome := await self._insist(checkout, line, command, words, reasons):
             self._has_ci_chosen_options |= is_first and checkout.is_role
             self._judge.deployed(checkout, command, outcome)
-            self._check_visibility(checkout if not command.goes_back else None)
+            await self._check_visibility(checkout if not command.goes_back else None)
 
-    def _choose(self, checkout: Checkout, side: str, *words: str) -> None:
+    async def _choose(self, checkout: Checkout, side: str, *words: str) -> None:
         self._clone_if_ci(checkout)
         now = self._observer.look()
         conflicts = self._judge.files.conflicts(now, checkout.files())
@@ -243,15 +251,15 @@ class Team:
             return
         command = Command("deploy", checkout.owner, sides=dict.fromkeys(conflicts, side))
         command.flags += [f"--conflict ./{checkout.layout.path(name)}={side}" for name in conflicts]
-        self._deploy_with(checkout, words, command)
+        await self._deploy_with(checkout, words, command)
         if command.output and self._judge.is_healthy:
-            shown = self._shoal(checkout, ["why", STACK], {}).text
+            shown = (await self._shoal(checkout, ["why", STACK], {})).output
             for name in conflicts:
                 if f"{checkout.layout.path(name)}=" in shown:
                     raise Broken("why shows a conflict after a flag has chosen", name)
 
-    def _rollback(self, checkout: Checkout, *words: str) -> None:
-        deployments = history.list_deployments(self._cluster.store.view(), STACK)
+    async def _rollback(self, checkout: Checkout, *words: str) -> None:
+        deployments = history.list_deployments(self._cluster.view(), STACK)
         target = history.last_successful(deployments)
         line = ["rollback", STACK]
         for number in _values(words, "to"):
@@ -266,62 +274,64 @@ class Team:
         if other := history.last_other_release(deployments):
             further = self._judge.reasons_to_stop_rollback(now, other.number, command)
             reasons.with_keep_env = Reasons(moves_data=further.moves_data)
-        if outcome := self._insist(checkout, line, command, words, reasons):
+        if outcome := await self._insist(checkout, line, command, words, reasons):
             self._judge.rolled_back(command, outcome)
-            self._check_visibility()
+            await self._check_visibility()
 
-    def _set(self, checkout: Checkout, name: str, *words: str) -> None:
+    async def _set(self, checkout: Checkout, name: str, *words: str) -> None:
         text = self._text("set")
         line = ["set", STACK, f"{name}={text}"]
         if self._observer.is_only_in_project_file(name):  # a plain `set` would change it there
             line += ["--file", checkout.layout.env_file(name)]
-        self._change_variable(checkout, line, name, text, words)
+        await self._change_variable(checkout, line, name, text, words)
 
-    def _unset(self, checkout: Checkout, name: str, *words: str) -> None:
+    async def _unset(self, checkout: Checkout, name: str, *words: str) -> None:
         if self._judge.current.values[name].text is not None:
-            self._change_variable(checkout, ["unset", STACK, name], name, None, words)
+            await self._change_variable(checkout, ["unset", STACK, name], name, None, words)
 
-    def _change_variable(
+    async def _change_variable(
         self, checkout: Checkout, line: list[str], name: str, text: str | None, words: Sequence[str]
     ) -> None:
         if not self._judge.releases:
             return
         command = Command("env set", checkout.owner)
         reasons = self._judge.reasons_to_stop_env_set()
-        if outcome := self._insist(checkout, ["env", *line, *_OFFLINE], command, words, reasons):
+        if outcome := await self._insist(
+            checkout, ["env", *line, *_OFFLINE], command, words, reasons
+        ):
             self._judge.set_variable(name, text, command, outcome)
-            self._check_visibility()
+            await self._check_visibility()
 
-    def _restart(self, checkout: Checkout) -> None:
+    async def _restart(self, checkout: Checkout) -> None:
         if not self._judge.is_healthy:
             return
         command = Command("restart", checkout.owner)
-        if outcome := self._insist(checkout, ["restart", STACK], command, (), Reasons()):
+        if outcome := await self._insist(checkout, ["restart", STACK], command, (), Reasons()):
             self._judge.changed_nothing(command, outcome)
-            self._check_visibility()
+            await self._check_visibility()
 
-    def _docker(self, first_name: str) -> None:
+    async def _docker(self, first_name: str) -> None:
         """Give a service another image and variable. Docker's command writes its own labels."""
         name = f"{STACK}_{self._judge.current.layout.name(first_name)}"
-        if not self._judge.is_healthy or not self._cluster.store.view().find(Service, name=name):
+        if not self._judge.is_healthy or not self._cluster.view().find(Service, name=name):
             return
         before = self._observer.look()
-        service = self._cluster.call("GET", f"/services/{name}")
-        spec = service["Spec"]
-        container = spec["TaskTemplate"]["ContainerSpec"]
-        container["Image"] = container["Image"].partition("-")[0] + self._text("-docker")
-        container["Env"] = [*container.get("Env", ()), f"BY_HAND_{next(self._counter)}=1"]
-        spec["Labels"] = {
-            "com.docker.stack.image": container["Image"],
-            "com.docker.stack.namespace": STACK,
-        }
-        query = {"version": service["Version"]["Index"]}
-        self._cluster.call("POST", f"/services/{service['ID']}/update", spec, query)
-        outcome = self._outcome(before, self._deployments())
+        services = self._cluster.manager.api.services
+        service = services.get(name)
+        task = service.spec.task_template
+        container = task.container_spec
+        assert container is not None
+        image = container.image.partition("-")[0] + self._text("-docker")
+        env = (*container.env, f"BY_HAND_{next(self._counter)}=1")
+        task = replace(task, container_spec=replace(container, image=image, env=env))
+        labels = {"com.docker.stack.image": image, "com.docker.stack.namespace": STACK}
+        spec = replace(service.spec, labels=labels, task_template=task)
+        await services.update(service.id, service.version.index, spec)
+        outcome = await self._outcome(before, self._deployments())
         self._judge.changed_nothing(Command("docker", "ann"), outcome)
-        self._check_visibility()
+        await self._check_visibility()
 
-    def _insist(
+    async def _insist(
         self,
         checkout: Checkout,
         line: list[str],
@@ -337,42 +347,48 @@ class Team:
         earlier = self._deployments()
         for _ in range(_TRIES_MAX):
             flags = shlex.split(" ".join(command.flags))
-            answer = self._shoal(checkout, ["stack", *line, "--detach", *flags], command.shell)
-            if answer.is_success:
-                command.output = answer.text
-                return self._outcome(before, earlier)
+            answer = await self._shoal(
+                checkout, ["stack", *line, "--detach", *flags], command.shell
+            )
+            if answer.exit_code == 0:
+                command.output = answer.output
+                return await self._outcome(before, earlier)
             if self._deployments() != earlier:
-                raise Broken("a refused command has begun a deployment", answer.text)
-            if "--keep-env" in command.flags and "no earlier release" in answer.text:
+                raise Broken("a refused command has begun a deployment", answer.output)
+            if "--keep-env" in command.flags and "no earlier release" in answer.output:
                 return None
             if "--keep-env" in command.flags:
                 reasons = reasons.with_keep_env or reasons
-            if needless := reasons.needless(answer.text):
+            if needless := reasons.needless(answer.output):
                 raise Broken(f"{command.verb} stops needlessly", "\n".join(needless))
-            printed = _PRINTED_FLAG.findall(answer.text)
+            printed = _PRINTED_FLAG.findall(answer.output)
             if not set(printed) - set(command.flags):
-                raise Broken(f"{command.verb} is refused without a new flag", answer.text)
+                raise Broken(f"{command.verb} is refused without a new flag", answer.output)
             added = _choose_flags(printed, command.flags, words)
             if not added:
                 return None
-            command.refusals += answer.text
+            command.refusals += answer.output
             command.flags += added
         raise Broken(f"{command.verb} is refused again and again", command.refusals)
 
-    def _shoal(self, checkout: Checkout, words: list[str], shell: dict[str, str]) -> Answer:
+    async def _shoal(self, checkout: Checkout, words: list[str], shell: dict[str, str]) -> Result:
         checkout.directory.mkdir(exist_ok=True)
         exported = [f"{name}={value}" for name, value in shell.items()]
         self._log.append(f"    {checkout.owner}$ {shlex.join([*exported, 'shoal', *words])}")
-        with contextlib.chdir(checkout.directory):
-            answer = self._cluster.run(words, checkout.caller, shell)
-        self._log += [f"    {line}" for line in answer.text.splitlines()]
+        answer = await self._cluster.attempt(
+            "", *words, caller=checkout.caller, env=shell, directory=checkout.directory
+        )
+        assert not self._cluster.crashes, self._cluster.crashes[0]
+        self._log += [f"    {line}" for line in answer.output.splitlines()]
         return answer
 
     def _deployments(self) -> list[Deployment]:
-        return history.list_deployments(self._cluster.store.view(), STACK)[::-1]
+        return history.list_deployments(self._cluster.view(), STACK)[::-1]
 
-    def _outcome(self, before: Production, earlier: list[Deployment]) -> Outcome:
-        self._cluster.settle()
+    async def _outcome(self, before: Production, earlier: list[Deployment]) -> Outcome:
+        # A broken release restarts for ever, with longer pauses than this.
+        has_settled = await self._cluster.settle(quiet_s=2, deadline_s=600)
+        assert has_settled, "a deployment or update does not end"
         number = max((deployment.number for deployment in earlier), default=0)
         begun = [deployment for deployment in self._deployments() if deployment.number > number]
         after = self._observer.look()
@@ -384,18 +400,18 @@ class Team:
 
     # Edits that were not applied
 
-    def _check_visibility(self, deployed_from: Checkout | None = None) -> None:
+    async def _check_visibility(self, deployed_from: Checkout | None = None) -> None:
         judge = self._judge
         conflicts = judge.files.conflicts(self._observer.look(), judge.current.files)
         if not conflicts or not judge.is_healthy:
             return
-        outputs = {"why": self._shoal(self._checkouts["ann"], ["why", STACK], {})}
+        outputs = {"why": await self._shoal(self._checkouts["ann"], ["why", STACK], {})}
         if deployed_from is not None:
             line = ["stack", "plan", *_all_options(deployed_from), *_OFFLINE, STACK]
-            outputs["plan"] = self._shoal(deployed_from, line, {})
+            outputs["plan"] = await self._shoal(deployed_from, line, {})
         for verb, answer in outputs.items():
             for name in conflicts:
-                if not names(answer.text, posixpath.basename(name)):
+                if not names(answer.output, posixpath.basename(name)):
                     raise Broken(f"{verb} does not show an edit that was not applied", name)
 
 
