@@ -75,7 +75,7 @@ class Proxies:
         process = self.reachable_tasks(local_address()).get(address)
         if process is None or port not in process.open_ports:
             return None
-        return _web_server(address, port, lambda *_: Response(process.program.http_status))
+        return _web_server(address, port, lambda *_: Response(process.http_status))
 
     def install(self, patch: pytest.MonkeyPatch) -> None:
         async def request(control: HAProxyControl, text: str, socket: str = "") -> str:
@@ -119,7 +119,7 @@ class Proxies:
         for address, port, _ in map(split_server_name, servers):
             process = tasks.get(address)
             if process is not None and port in process.open_ports:
-                return Response(process.program.http_status, process=process)
+                return Response(process.http_status, process=process)
         return Response(503, routes.NO_TASK)
 
 

@@ -27,6 +27,7 @@ class Program:
     exit_code: int = 0
     is_healthy: bool = True
     http_status: int = 200
+    upstream: str = ""  # the service of its stack to which it passes requests, if any
     cpus: float = 0.0
     memory: int = 10 << 20
     start_error: str = ""  # why it cannot be executed

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any
 
+from common.protocol.endpoint_table import OverlayEndpoint
 from tests.support.cluster.daemon_process import CURRENT, DaemonProcess
 from tests.support.cluster.registry import Program
 from tests.support.fakes.memory_proposer import START
@@ -67,6 +68,25 @@ class Process:
     @property
     def open_ports(self) -> tuple[int, ...]:
         return self.program.ports if self.is_up else ()
+
+    @property
+    def http_status(self) -> int:
+        """Its answer to a request. A front gives the worst one of the tasks that it reaches."""
+        if not self.program.upstream:
+            return self.program.http_status
+        cluster = self.machine.cluster
+        stack = self.service.partition("_")[0]
+        table = self.machine.networks.table.items()
+        active = {
+            item.task_id for item in table if isinstance(item, OverlayEndpoint) and item.active
+        }
+        statuses = [
+            process.program.http_status
+            for process in cluster.running(f"{stack}_{self.program.upstream}")
+            if process.is_up and process.task_id in active
+            if cluster.network.reaches(self.machine.address, process.machine.address)
+        ]
+        return max(statuses, default=502)
 
     @property
     def cpu_s(self) -> float:

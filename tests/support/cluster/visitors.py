@@ -37,7 +37,7 @@ def serving(cluster: "SimulatedCluster") -> list[Process]:
         process
         for process in cluster.running()
         if process.is_up and process.machine.is_reachable
-        if process.program.is_healthy and process.program.http_status < 500
+        if process.program.is_healthy and process.http_status < 500
         if is_active.get(process.task_id, True)
     ]
 
@@ -100,6 +100,6 @@ class _Page(asyncio.Protocol):
         self._transport = transport
 
     def data_received(self, data: bytes) -> None:
-        status = self._process.program.http_status
+        status = self._process.http_status
         self._transport.write(b"HTTP/1.1 %d -\r\nContent-Length: 0\r\n\r\n" % status)
         self._transport.close()
