@@ -240,6 +240,10 @@ class Shim:
             raise ShimError("it is running already")
         machine = self._machine
         process = Process(machine, machine.daemon.engine.find(container_id), next(self._pids))
+        for mount in process.record.mounts:
+            is_local_volume = mount.type == "volume" and mount.driver == "local"
+            if is_local_volume and not Path(mount.source).exists():
+                raise ShimError(f"bind source path does not exist: {mount.source}")
         machine.cluster.on_start(process)
         if process.program.start_error:
             raise ShimError(process.program.start_error, 127)
