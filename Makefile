@@ -110,8 +110,6 @@ MAIN_TESTS := tests/integration/test_main_job.py
 SLOW_UNIT_TESTS := slow or sweep or extra_programs
 # `make test` has run the other cases of the main job.
 LAB_CASES_OF_CI := -m 'not release_check' -k 'extra_programs or not $(notdir $(MAIN_TESTS))'
-# The project finder cannot wait for idle time: it runs the real command, which has time limits for git.
-PROJECT_FINDER_TESTS := tests/sim/test_project_finder.py
 
 .PHONY: lint-when-idle quick-tests real-time-tests
 lint-when-idle: setup
@@ -126,7 +124,7 @@ real-time-tests: setup test-programs conda-programs
 
 .PHONY: sim-tests
 sim-tests: setup ## run the simulations, in the CPU time that nothing else wants
-	$(WHEN_IDLE) $(PYTEST) -n 2 --dist worksteal --timeout 1800 --ignore=$(PROJECT_FINDER_TESTS) tests/sim
+	$(WHEN_IDLE) $(PYTEST) -n 2 --dist worksteal --timeout 1800 tests/sim
 
 .PHONY: slow-tests
 slow-tests: setup ## run the unit tests that `make test` leaves out
@@ -134,7 +132,7 @@ slow-tests: setup ## run the unit tests that `make test` leaves out
 
 .PHONY: kernel-tests
 kernel-tests: setup ## test networks, images and mounts against the real kernel (root)
-	$(PYTEST) -n 3 --dist worksteal tests/kernel $(PROJECT_FINDER_TESTS)
+	$(PYTEST) -n 3 --dist worksteal tests/kernel
 
 # A lab uses about half a core. The files start in the order of tests/integration/conftest.py.
 LAB_WORKERS := 3
@@ -233,7 +231,7 @@ exact: setup ## with new seeds until Ctrl-C: compare with libraries, and count l
 
 .PHONY: sim
 sim: setup ## run the simulations with more random seeds: make sim SEEDS=2000, or one: make sim SEED=7 TEST=stores
-	SEEDS=$${SEEDS:-2000} $(BIN)/pytest -q tests/sim -k "$${TEST:-test}"
+	SEEDS=$${SEEDS:-2000} $(BIN)/pytest -q --timeout 0 tests/sim -k "$${TEST:-test}"
 
 .PHONY: volume-finder
 volume-finder: setup ## look for commands and faults that lose files of volumes: make volume-finder SEEDS=10000, or SEEDS=500-599
