@@ -240,6 +240,7 @@ def _replace_disk(patch: Patch, cluster: "SimulatedCluster") -> None:
 
     check_source = container_create._check_source
     patch.setattr(container_create, "_check_source", check_bind_source)
+    patch.setattr("worker.engine.lifecycle._make_sources", _do_nothing)
     find_existing = host_paths.find_existing
     patch.setattr(host_paths, "find_existing", find_on_machine)
     connect = sqlite3.connect
