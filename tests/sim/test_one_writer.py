@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -17,29 +16,58 @@ from common.model.service import (
     UpdateConfig,
 )
 from common.model.task import ContainerSpec, Task, TaskState
+from manager.api.services import Services
 from manager.dispatcher.assignments import volume_fence as leader_fence
 from tests.support import build
-from tests.support.simulation.agents_world import Machine
-from tests.support.simulation.cluster_chaos import ClusterWorld, Workload, live
+from tests.support.cluster.cluster import SimulatedCluster
+from tests.support.cluster.machine import Machine
+from tests.support.cluster.registry import Program
+from tests.support.cluster.shim import Process
+from tests.support.simulation.overlay_cluster import (
+    orphan_tasks_after,
+    overlay_cluster,
+    replace_leader,
+    set_availability,
+)
+from tests.support.waiting import Condition
 from worker.agent import volume_fence as agent_fence
 
 S = TaskState
-HERE = ("node.hostname==node-1",)
+HERE = ("node.hostname==w1",)
 DATA = Mount(source="data", target="/data")
 
 
-class World(ClusterWorld):
-    """A cluster whose first machine records each start beside a running container."""
+class World:
+    """A cluster whose worker records each start beside a running container."""
 
-    def __init__(self, directory: Path) -> None:
-        super().__init__(directory, seed=3, nodes=3)
-        self.home = self.machines[0]
-        self.home.engine.stop_s = 8
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self.cluster = cluster
+        self.home = cluster["w1"]
         self.overlaps: list[str] = []
-        self.home.engine.on_start = lambda task: self.overlaps.extend(self.containers())
+        cluster.registry.push("db:1", Program(stop_s=8))
+        cluster.on_start = self._on_start
 
-    def containers(self) -> list[str]:
-        return [id for machine, id, _ in live(self) if machine is self.home]
+    def _on_start(self, process: Process) -> None:
+        if process.machine is self.home:
+            self.overlaps += self.containers()
+
+    @property
+    def services(self) -> Services:
+        return self.cluster.manager.api.services
+
+    def containers(self) -> dict[str, Process]:
+        """Return what runs on the worker, by task id."""
+        running = self.cluster.running()
+        return {process.task_id: process for process in running if process.machine is self.home}
+
+    def task(self, id: str) -> Task:
+        return self.cluster.view().get(Task, id)
+
+    async def until(self, condition: Condition, deadline_s: float = 60) -> None:
+        await self.cluster.until(condition, deadline_s)
+
+    async def until_state(self, id: str, state: TaskState) -> None:
+        await self.until(lambda: self.task(id).status.state is state)
 
     async def deploy(self, name: str = "db", mount: Mount = DATA, **more) -> Service:
         more.setdefault("constraints", HERE)
@@ -61,7 +89,7 @@ class World(ClusterWorld):
         await self.services.update(now.id, now.version.index, spec)
 
     def active(self, service: Service) -> list[Task]:
-        tasks = self.store.view().find(Task, service_id=service.id)
+        tasks = self.cluster.view().find(Task, service_id=service.id)
         return [task for task in tasks if task.desired_state.to_run]
 
     async def runs(self, service: Service, but: str = "") -> Task:
@@ -76,9 +104,9 @@ class World(ClusterWorld):
         return self.active(service)[0]
 
     async def lose(self, machine: Machine) -> None:
-        machine.silence(True)
-        view = self.store.view
-        await self.until(lambda: view().get(Node, machine.id).status.state is NodeState.DOWN)
+        machine.cut_off()
+        view = self.cluster.view
+        await self.until(lambda: view().get(Node, machine.node_id).status.state is NodeState.DOWN)
         await asyncio.sleep(15)  # longer than the default grace period
 
     async def until_it_waits(self, service: Service, volume: str) -> None:
@@ -87,11 +115,9 @@ class World(ClusterWorld):
 
 
 @pytest.fixture
-async def world(tmp_path: Path) -> AsyncIterator[World]:
-    world = World(tmp_path)
-    async with world.running():
-        await asyncio.sleep(1)
-        yield world
+async def world() -> AsyncIterator[World]:
+    async with overlay_cluster(seed=3, workers=1) as cluster:
+        yield World(cluster)
 
 
 def old_agents(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -106,7 +132,7 @@ def old_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     "kind",
     [
         {},
-        {"constraints": (), "memory": 6 * build.GIB},
+        {"constraints": (), "memory": 6 * build.GIB, "labels": {"shoal.volumes": "anywhere"}},
         {"global_": True},
         {"job": ServiceMode(replicated_job=ReplicatedJob(max_concurrent=1, total_completions=1))},
     ],
@@ -116,33 +142,36 @@ def old_leader(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_task_that_nothing_could_replace_keeps_running(
     world: World, kind: dict, new_leader: bool
 ) -> None:
-    resources = build.node(memory=8 * build.GIB).description.resources
-    world.home.description = replace(world.home.description, resources=resources)
-    await world.home.restart()
+    if "memory" in kind:
+        world.cluster["m1"].memory = 4 * build.GIB
+        await replace_leader(world.cluster)
+        await asyncio.sleep(5)
     service = await world.deploy(**kind)
     task = await world.runs(service)
     for _ in range(2):
         await world.lose(world.home)
         assert world.task(task.id).desired_state is S.SHUTDOWN
         if new_leader:
-            await world.end_term()
-            world.lead()
+            await replace_leader(world.cluster)
         await asyncio.sleep(70)
-        world.home.silence(False)
+        world.home.reconnect()
         assert (await world.runs(service)).id == task.id
         await asyncio.sleep(15)
-        assert world.home.networks.active(task.id)
-    assert (world.home.engine.started, world.home.engine.stopped) == ([task.id], [])
-    assert [each.id for each in world.store.view().find(Task)] == [task.id]
+        [attachment] = task.networks_attachments
+        assert world.home.networks.table.has_active_tasks(attachment.network_id, service.id)
+    [process] = world.cluster.started
+    assert (process.task_id, process.signals) == (task.id, [])
+    assert [each.id for each in world.cluster.view().find(Task)] == [task.id]
 
 
 async def test_a_task_that_was_replaced_is_stopped(world: World) -> None:
+    await set_availability(world.cluster["m1"], Availability.PAUSE)
     service = await world.deploy(mount=Mount(type="tmpfs", target="/tmp"), constraints=())
     old = await world.runs(service)
-    machine = next(one for one in world.machines if one.id == old.node_id)
-    await world.lose(machine)
+    await set_availability(world.cluster["m1"], Availability.ACTIVE)
+    await world.lose(world.home)
     new = await world.runs(service, but=old.id)
-    machine.silence(False)
+    world.home.reconnect()
     await world.until_state(old.id, S.SHUTDOWN)
     assert (await world.runs(service)).id == new.id
 
@@ -153,14 +182,14 @@ async def test_a_task_that_is_no_longer_wanted_is_stopped(world: World, meanwhil
     await world.runs(service)
     await world.lose(world.home)
     if meanwhile == "drain":
-        await Workload(world).set_node(world.home, Availability.DRAIN)
+        await set_availability(world.home, Availability.DRAIN)
     elif meanwhile == "scale":
         await world.change(service, replicas=0)
     else:
         await world.services.remove(service.id)
-    world.home.silence(False)
+    world.home.reconnect()
     await world.until(lambda: not world.containers())
-    assert len(world.home.engine.started) == 1
+    assert len(world.cluster.started) == 1
 
 
 @pytest.mark.parametrize("older", [None, old_agents, old_leader])
@@ -175,18 +204,18 @@ async def test_a_task_that_was_updated_meanwhile_ends_before_its_successor_start
     await world.lose(world.home)
     await world.change(service)
     await asyncio.sleep(70)
-    world.home.silence(False)
+    world.home.reconnect()
     new = await world.runs(service, but=old.id)
     assert (world.overlaps, new.status.err) == ([], "")
 
 
 async def test_a_slot_has_one_writer_of_a_bind_mount(world: World) -> None:
-    service = await world.deploy(mount=Mount(type="bind", source="/srv/db", target="/data"))
+    source = str(world.cluster.shared)
+    service = await world.deploy(mount=Mount(type="bind", source=source, target="/data"))
     old = await world.runs(service)
-    world.home.engine.mounted[old.id] = {"stops slowly"}
     await world.lose(world.home)
     await world.change(service)
-    world.home.silence(False)
+    world.home.reconnect()
     await world.runs(service, but=old.id)
     assert world.overlaps == []
 
@@ -211,20 +240,19 @@ async def test_a_new_service_waits_for_the_container_of_a_removed_one(
 
 @pytest.mark.parametrize("restart", [False, True])
 async def test_a_task_waits_for_the_container_of_an_orphaned_task(
-    world: World, restart: bool
+    world: World, monkeypatch: pytest.MonkeyPatch, restart: bool
 ) -> None:
     """The leader counts such a task as ended."""
-    world.orphan_s = 20
-    await world.end_term()
-    world.lead()
+    orphan_tasks_after(monkeypatch, 20)
+    await replace_leader(world.cluster)
     service = await world.deploy()
     old = await world.runs(service)
     await world.lose(world.home)
     await world.until_state(old.id, S.ORPHANED)
-    world.home.silence(False)
+    world.home.reconnect()
     await world.until_it_waits(service, "data")
     if restart:
-        await world.home.restart()
+        await world.home.restart_daemon()
     await world.runs(service, but=old.id)
     assert world.overlaps == []
 
@@ -246,7 +274,7 @@ async def test_an_update_does_not_wait_for_a_sidecar_that_is_replaced_too(world:
     old_web, old_cron = await world.runs(web), await world.runs(cron)
     await world.change(cron)
     await asyncio.sleep(2)
-    world.home.engine.stop_s = 0.1
+    world.containers()[old_web.id].program = Program(stop_s=0.1)
     world.overlaps.clear()
     await world.change(web)
     await world.runs(web, but=old_web.id)
@@ -259,12 +287,12 @@ async def test_a_lost_task_is_replaced_in_its_own_slot(world: World) -> None:
     await world.until(lambda: len(world.containers()) == 2)
     first = next(task for task in world.active(service) if task.slot == 1)
     await world.until_state(first.id, S.RUNNING)
-    world.home.engine.exit(first.id, 1)
+    world.containers()[first.id].exit(1)
     await world.until_state(first.id, S.FAILED)
     await world.change(service, replicas=1)
     task = await world.runs(service)
     assert task.slot == 2
     await world.lose(world.home)
     assert [each.slot for each in world.active(service)] == [2]
-    world.home.silence(False)
+    world.home.reconnect()
     await world.until(lambda: world.task(task.id).desired_state is S.RUNNING)

@@ -1,12 +1,12 @@
 """Runs all loops of the leader with random services, updates and failures.
 
 In the end, each slot has one running task. Plain containers use the services' network, and no
-address is ever used twice.
+address is ever used twice. The nodes are scripted, because each run has hundreds of tasks, and
+lasts for hours.
 """
 
 import asyncio
 import contextlib
-import os
 import random
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator
@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from common import generic_resources
 from common.errors import Conflict, Invalid, NotFound, NotSupported, Unavailable
-from common.ids import IdGenerator
 from common.model import extension_labels
 from common.model.cluster import Cluster
 from common.model.network_attachment import ContainerAttachment
@@ -29,24 +28,19 @@ from common.model.service import (
     UpdateConfig,
 )
 from common.model.task import ResourceRequirements, Resources, RestartPolicy, Task, TaskState
-from manager.allocator.allocator import Allocator
 from manager.api.rebalance import RebalanceApi
-from manager.control.loop import Loop
-from manager.deployments.compose_rules import ComposeRules
 from manager.dry_run.planner import Planner
 from manager.orchestrator import dependencies, update
-from manager.orchestrator.cron_jobs import CronJobs
-from manager.orchestrator.rebalance import Rebalancer
 from manager.orchestrator.reconcile_state import node_is_down
-from manager.scheduler.scheduler import Scheduler
 from manager.specs import defaults
 from manager.store.store import View
 from tests.support import build
-from tests.support.fakes.fake_agents import Leader, running
+from tests.support.fakes.fake_agents import running
 from tests.support.fakes.memory_proposer import LoopClock, memory_store
-from tests.unit.manager.orchestrator.conftest import World
+from tests.support.simulation.chaos_seeds import chaos_seeds
+from tests.unit.manager.orchestrator.conftest import ProductLeader, World
 
-SEEDS = int(os.environ.get("SERVICE_SEEDS", "5"))
+SEEDS = chaos_seeds("SERVICE_SEEDS", 5)
 STEPS = 60
 NODES = ("n1", "n2", "n3", "n4")
 BAD = "bad:1"
@@ -61,20 +55,11 @@ REFUSALS = (Conflict, Invalid, NotFound, NotSupported, Unavailable)
 
 @contextlib.asynccontextmanager
 async def cluster(rng: random.Random) -> AsyncIterator[World]:
-    def others() -> list[Loop]:
-        scheduler = Scheduler(stacks=ComposeRules())
-        return [
-            Allocator(),
-            scheduler,
-            CronJobs(),
-            Rebalancer(lambda: scheduler.nodes),
-        ]
-
     store = memory_store(delay_s=0.005)
     world = World(store)
     world.agents.full = True
     world.agents.fails[BAD] = TaskState.FAILED
-    world.leader = Leader(store, IdGenerator(rng), others)
+    world.leader = ProductLeader(store, rng)
     found = build.cluster()
     found = replace(found, spec=replace(found.spec, labels={extension_labels.REBALANCE: "4"}))
     await world.put(build.network(subnets=["10.9.0.0/26"], attachable=True))
@@ -345,7 +330,7 @@ def _slots(tasks: list[Task], service: Service) -> list[str]:
     return found
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", SEEDS)
 async def test_each_slot_ends_with_one_running_task(seed: int) -> None:
     rng = random.Random(seed)
     async with cluster(rng) as world:

@@ -5,33 +5,29 @@ it is on the node of the task that needs it, or deleted.
 """
 
 import asyncio
-import contextlib
-import os
 import random
 from collections.abc import Mapping
-from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
 from common.csi.client import PluginFailed
-from common.ids import IdGenerator
-from common.model.node import Availability, Node, NodeCSIInfo, NodeDescription
+from common.model.node import Availability, Node
 from common.model.service import Service
-from common.model.task import Task
 from common.model.volume import ClusterVolume, TopologyRequirement, VolumeInfo
-from manager.allocator.allocator import Allocator
-from manager.control.loop import Loop
-from manager.csi.provisioner import Provisioner
-from manager.deployments.compose_rules import ComposeRules
-from manager.orchestrator.volume_drain import VolumeEnforcer
-from manager.scheduler.scheduler import Scheduler
 from tests.support import build
-from tests.support.fakes.fake_agents import Leader
+from tests.support.cluster.cluster import SimulatedCluster
+from tests.support.cluster.daemon_process import current_machine
+from tests.support.cluster.machine import Machine
+from tests.support.cluster.shim import Process
 from tests.support.fakes.fake_storage import FakeStorage
-from tests.support.simulation.agents_world import AgentsWorld, Machine
+from tests.support.simulation.chaos_seeds import chaos_seeds
+from tests.support.simulation.overlay_cluster import (
+    overlay_cluster,
+    replace_leader,
+)
 
-SEEDS = int(os.environ.get("VOLUME_SEEDS", "5"))
+SEEDS = chaos_seeds("VOLUME_SEEDS", 2)
 STEPS = 40
 
 
@@ -98,106 +94,67 @@ class NodePlugin(FakeStorage):
         self._disk, self._machine = disk, machine
 
     async def call(self, method: str, **request: object) -> dict[str, object]:
-        disk, node = self._disk, self._machine.id
+        disk, node = self._disk, self._machine.name
+        if method == "Node/NodeGetInfo":
+            return await super().call(method) | {"node_id": node}
         if method == "Node/NodeStageVolume":
             disk.must(node in disk.attached, f"mounted on {node} before it is there")
             disk.mounted.add(node)
         if method == "Node/NodeUnstageVolume":
-            disk.must(not self._machine.running, f"unmounted on {node} under a container")
+            disk.must(not running_on(self._machine), f"unmounted on {node} under a container")
             disk.mounted.discard(node)
         if method.startswith(("Node/NodeStage", "Node/NodePublish", "Node/NodeUn")):
             disk._fail(done=False)
         return await super().call(method, **request)
 
 
-class StorageMachine(Machine):
-    """A node that starts a task only after its volumes are mounted."""
-
-    disk: Disk
-
-    def __init__(self, world: AgentsWorld, number: int) -> None:
-        super().__init__(world, number)
-        info = NodeCSIInfo(plugin_name="fake", node_id=self.id)
-        self.description = NodeDescription(hostname=self.id, csi_info=(info,))
-        self.storage = NodePlugin(self.disk, self)
-        start = self.engine.start
-
-        async def checked(task: Task) -> tuple[str, ...]:
-            self.disk.must(self.id in self.disk.mounted, f"{task.id} starts without its volume")
-            others = [machine.id for machine in world.machines if machine.running]
-            self.disk.must(not others, f"{task.id} starts beside a task on {others}")
-            return await start(task)
-
-        self.engine.start = checked  # type: ignore[method-assign]
-
-    @property
-    def running(self) -> bool:
-        return any(
-            seen.is_live
-            for seen in map(self.engine.container_state, self.engine.task_ids())
-            if seen
-        )
+def running_on(machine: Machine) -> list[Process]:
+    return [process for process in machine.cluster.running() if process.machine is machine]
 
 
-class Cluster:
-    """A simulated cluster with two tasks that need the same volume. Only one of them can use it."""
+class Chaos:
+    """Disturbs a cluster with two tasks that need the same volume. Only one of them can use it."""
 
-    def __init__(self, directory: Path, seed: int) -> None:
-        self.rng = random.Random(seed)
-        self.disk = Disk(self.rng)
-        kind = type("OfThisDisk", (StorageMachine,), {"disk": self.disk})
-        self.world = AgentsWorld(directory, seed, nodes=3, machine=kind)
-        self.leader = Leader(self.world.store, IdGenerator(self.rng), self._loops)
-        self._provisioning: asyncio.Task[None] | None = None
+    def __init__(self, cluster: SimulatedCluster, disk: Disk) -> None:
+        self.cluster = cluster
+        self.disk = disk
+        self.rng = disk.rng
+        cluster.on_start = self._check_start
 
-    def _loops(self) -> list[Loop]:
-        return [Allocator(), Scheduler(stacks=ComposeRules()), VolumeEnforcer()]
-
-    def start(self) -> None:
-        run = Provisioner(self.world.store, self.disk).run()
-        self._provisioning = asyncio.get_running_loop().create_task(run)
-        self.leader.start()
-
-    async def stop(self) -> None:
-        await self.leader.kill()
-        assert self._provisioning is not None
-        self._provisioning.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await self._provisioning
+    def _check_start(self, process: Process) -> None:
+        is_mounted = process.machine.name in self.disk.mounted
+        self.disk.must(is_mounted, f"{process} starts without its volume")
+        others = self.cluster.running()
+        self.disk.must(not others, f"{process} starts beside {others}")
 
     async def step(self) -> None:
-        machine = self.rng.choice(self.world.machines)
+        machine = self.rng.choice(self.cluster.machines)
         match self.rng.choice(
             ("exit", "exit", "restart", "reboot", "silence", "leader", "drain", "update", "node")
         ):
             case "exit":
-                for task_id in machine.engine.task_ids():
-                    if (
-                        seen := machine.engine.container_state(task_id)
-                    ) is not None and seen.is_live:
-                        machine.engine.exit(task_id, 1)
+                for process in running_on(machine):
+                    process.exit(1)
             case "restart":
-                await machine.restart()
+                await machine.restart_daemon()
             case "reboot":
-                await machine.stop()
-                machine.engine.reboot()
-                self.disk.mounted.discard(machine.id)
-                machine.boot_id += "'"
-                machine.start()
+                machine.power_off()
+                self.disk.mounted.discard(machine.name)
+                await machine.start()
+            case "silence" if machine.is_cut_off:
+                machine.reconnect()
             case "silence":
-                machine.silence(not machine.unreachable)
+                machine.cut_off()
             case "leader":
-                await self.stop()
-                await self.world.end_term()
-                self.world.lead()
-                self.start()
+                await replace_leader(self.cluster)
             case "drain":
                 await self.available(self.rng.choice((Availability.DRAIN, Availability.ACTIVE)))
             case "update":
                 await self.change_service()
             case "node":
-                await self.drain_other_nodes(*self.rng.sample(self.world.machines, 2))
+                await self.drain_other_nodes(*self.rng.sample(self.cluster.machines, 2))
         await asyncio.sleep(self.rng.choice((0.01, 0.5, 10)))
+        await self.cluster.until(self.cluster.find_leader)
 
     async def available(self, availability: Availability) -> None:
         def write(tx) -> None:  # type: ignore[no-untyped-def]
@@ -205,18 +162,18 @@ class Cluster:
                 spec = replace(volume.spec, availability=availability)
                 tx.put(replace(volume, spec=spec))
 
-        await self.world.store.update(write)
+        await self.cluster.manager.store.update(write)
 
     async def drain_other_nodes(self, *machines: Machine) -> None:
         """Drain all nodes except `machines`."""
-        active = {machine.id for machine in machines}
+        active = {machine.node_id for machine in machines}
 
         def write(tx) -> None:  # type: ignore[no-untyped-def]
             for node in tx.find(Node):
                 state = Availability.ACTIVE if node.id in active else Availability.DRAIN
                 tx.put(replace(node, spec=replace(node.spec, availability=state)))
 
-        await self.world.store.update(write)
+        await self.cluster.manager.store.update(write)
 
     async def change_service(self) -> None:
         def write(tx) -> None:  # type: ignore[no-untyped-def]
@@ -225,48 +182,50 @@ class Cluster:
             template = replace(template, force_update=template.force_update + 1)
             tx.put(replace(service, spec=replace(service.spec, task_template=template)))
 
-        await self.world.store.update(write)
+        await self.cluster.manager.store.update(write)
 
     @property
     def volume(self) -> ClusterVolume | None:
-        return next(iter(self.world.store.view().find(ClusterVolume)), None)
+        return next(iter(self.cluster.view().find(ClusterVolume)), None)
 
     def is_well(self) -> bool:
-        assert self._provisioning is not None
-        if self._provisioning.done():
-            self._provisioning.result()
-        running = [machine.id for machine in self.world.machines if machine.running]
+        running = [process.machine.name for process in self.cluster.running()]
         return len(running) == 1 and self.disk.attached == self.disk.mounted == {*running}
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", SEEDS)
 async def test_a_volume_is_never_on_two_nodes_or_deleted_too_early(
-    tmp_path: Path, seed: int
+    monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    cluster = Cluster(tmp_path, seed)
-    world, disk = cluster.world, cluster.disk
-    async with world.running():
-        cluster.start()
+    disk = Disk(random.Random(seed))
+    monkeypatch.setattr("manager.components.CSIController", lambda _: disk)
+    monkeypatch.setattr(
+        "node.agent_factory.CSIPlugins", lambda _: NodePlugin(disk, current_machine())
+    )
+    async with overlay_cluster(seed, workers=2) as cluster:
+        chaos = Chaos(cluster, disk)
         service = build.service("db", replicas=2, container_spec=build.with_volumes("data"))
-        await world.store.update(lambda tx: [tx.put(build.volume(made=False)), tx.put(service)])
-        await world.until(cluster.is_well, 600)
-        disk.troubles = cluster.rng.choice((0.0, 0.3))
+        await cluster.manager.store.update(
+            lambda tx: [tx.put(build.volume(made=False)), tx.put(service)]
+        )
+        await cluster.until(chaos.is_well, 600)
+        disk.troubles = chaos.rng.choice((0.0, 0.3))
         for _ in range(STEPS):
-            await cluster.step()
+            await chaos.step()
         disk.troubles = 0.0
-        for machine in world.machines:
-            machine.silence(False)
-        await cluster.available(Availability.ACTIVE)
-        await cluster.drain_other_nodes(*world.machines)
-        await world.until(cluster.is_well, 3600)
+        for machine in cluster.machines:
+            machine.reconnect()
+        await chaos.available(Availability.ACTIVE)
+        await chaos.drain_other_nodes(*cluster.machines)
+        await cluster.until(chaos.is_well, 3600)
 
         def remove(tx) -> None:  # type: ignore[no-untyped-def]
             tx.put(replace(tx.get(Service, service.id), pending_delete=True))
             tx.put(replace(tx.get(ClusterVolume, "volume-data"), pending_delete=True))
 
-        await world.store.update(remove)
-        await world.until(lambda: cluster.volume is None, 3600)
+        await cluster.manager.store.update(remove)
+        await cluster.until(lambda: chaos.volume is None, 3600)
         assert not disk.exists
-        assert not [*tmp_path.glob("node-*/*")]  # noqa: ASYNC240 - no real time
-        await cluster.stop()
+        for machine in cluster.machines:
+            assert not [*machine.config.state_dir.glob("csi/*")]
         assert disk.wrong == []

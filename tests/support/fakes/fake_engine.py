@@ -57,9 +57,6 @@ class FakeEngine:
         # called when a container gets its stop signal
         self.on_stop: Callable[[str], None] = lambda _: None
         self.drains = False
-        # called when a container's process begins
-        self.on_start: Callable[[Task], None] = lambda _: None
-        self.stop_s = 0.0  # seconds that containers with volumes need after their stop signal
         self.mounted: dict[str, set[str]] = {}  # task id -> named volumes of its container
         self.remote_volumes: set[str] = set()
         self.signalled: set[str] = set()  # tasks that got a stop signal since their last start
@@ -140,7 +137,6 @@ class FakeEngine:
         self._count += 1
         self.started.append(task.id)
         self.signalled.discard(task.id)
-        self.on_start(task)
         if secret_and_config_files(task):
             self.contents[task.id] = await self.files.file_contents(task, NodeDescription())
         address = f"{self._subnet}.{self._count % 250 + 2}"
@@ -187,8 +183,6 @@ class FakeEngine:
             self.stopped.append(task.id)
             self.signalled.add(task.id)
             self.on_stop(task.id)
-            if self.stop_s and self.mounted.get(task.id):
-                await asyncio.sleep(self.stop_s)
             await self._work()
             if task.id in self._containers and self._containers[task.id].is_live:
                 self.change(task.id, state="exited", exit_code=143, pid=0)

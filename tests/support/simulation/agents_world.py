@@ -46,7 +46,6 @@ class Machine:
         self.description = NodeDescription(hostname=self.id)
         self.storage: Any = CSIPlugins(world.directory / "csi")
         self.local_volumes: Any = NoLocalVolumes()
-        self.paths: Any = None  # see `AgentComponents.paths`
         self.resources: Any = None  # see `AgentComponents.resources`
         self.shortages: Any = None  # see `AgentComponents.shortages`
         self.boot_id = "first"
@@ -71,9 +70,7 @@ class Machine:
             rng=self.world.rng,
         )
         handlers = handlers_of(self.engine, self.networks, self.local_volumes)
-        handlers = replace(
-            handlers, paths=self.paths, resources=self.resources, shortages=self.shortages
-        )
+        handlers = replace(handlers, resources=self.resources, shortages=self.shortages)
         self.agent = Agent(self, host, self.engine, handlers, gate=self.engine)
         self.agent.add_handler(PortCheck, self.engine.check_ports)
         self._running = asyncio.get_running_loop().create_task(self._run())
@@ -185,9 +182,6 @@ class AgentsWorld:
         self._handlers: set[asyncio.Task[None]] = set()
         self._tasks = 0
 
-    def cluster(self) -> Cluster:
-        return build.cluster()
-
     def _dispatcher(self) -> Dispatcher:
         return Dispatcher(
             self.store,
@@ -209,7 +203,7 @@ class AgentsWorld:
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator["AgentsWorld"]:
         def found(tx) -> None:  # type: ignore[no-untyped-def]
-            tx.put(self.cluster())
+            tx.put(build.cluster())
             for machine in self.machines:
                 tx.put(build.node(machine.id, index=machine.number))
             tx.put(replace(build.network("net"), id="net-1", vni=4097))

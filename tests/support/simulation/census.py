@@ -11,17 +11,18 @@ _COLLECTIONS = (dict, set, frozenset, list, tuple, deque)
 _LEFT_OUT = (Store,)  # the size of the store is limited, and `bench.soak` tests that
 
 
-def census(*roots: object) -> Counter[str]:
+def census(*roots: object, skip: Set[str] = frozenset()) -> Counter[str]:
     """Return the number of items in each collection of `roots`, and of all objects they refer to.
 
-    The keys are "Class.attribute". The collections of all objects of a class are added up.
+    The keys are "Class.attribute". The collections of all objects of a class are added up. The
+    attributes in `skip` are left out, with all that only they refer to.
     """
     found: Counter[str] = Counter()
     seen: set[int] = set()
     left: list[tuple[str, object]] = [("", root) for root in roots]
     while left:
         name, item = left.pop()
-        if id(item) in seen or isinstance(item, _LEFT_OUT):
+        if name in skip or id(item) in seen or isinstance(item, _LEFT_OUT):
             continue
         seen.add(id(item))
         if isinstance(item, _COLLECTIONS):

@@ -1,18 +1,17 @@
-"""Simulates a complete leader with agents on fake engines, random services and failures.
+"""Gives the simulated cluster random services and failures.
 
-It also checks rules, such as that no two tasks have the same address. Unlike `AgentsWorld`, it runs
-all loops of the leader, and creates services through the API.
+It also checks rules, such as that no two tasks have the same address.
 """
 
 import asyncio
 import contextlib
-from collections.abc import Hashable, Iterable
-from pathlib import Path
+import random
+from collections.abc import Hashable, Iterable, Iterator
 
+import pytest
 from msgspec.structs import replace
 
 from common.errors import ShoalError
-from common.ids import IdGenerator
 from common.model.node import Availability, Node, NodeState, Role
 from common.model.service import (
     ReplicatedJob,
@@ -23,91 +22,70 @@ from common.model.service import (
 )
 from common.model.service import ServiceSpec as Spec
 from common.model.task import SECOND, PortConfig, RestartPolicy, Task, TaskState
-from manager import leader_loops
 from manager.api.services import Services
-from manager.control.loop import Loop
-from manager.deployments.compose_rules import ComposeRules
-from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.reconcile_state import node_is_down
-from manager.orchestrator.task_reaper import Reaper
 from manager.orchestrator.update import is_in_progress
-from manager.scheduler.scheduler import Scheduler
 from manager.specs.outdated_tasks import is_task_outdated
+from manager.store.store import Event, Store
 from tests.support import build
-from tests.support.fakes.memory_proposer import LoopClock
-from tests.support.simulation.agents_world import AgentsWorld, Machine
+from tests.support.cluster.cluster import SimulatedCluster
+from tests.support.cluster.registry import Program
+from tests.support.cluster.shim import Process
+from tests.support.simulation.overlay_cluster import (
+    overlay_cluster,
+    set_availability,
+)
 
 S = TaskState
 MODES = ("service", "service", "service", "job")
 QUIET_S = 90.0  # seconds; longer than each delay in the product
 
 
-class ClusterWorld(AgentsWorld):
-    """A cluster with `nodes` machines, and one leader at a time with all its loops."""
-
-    def __init__(self, directory: Path, seed: int, nodes: int) -> None:
-        super().__init__(directory, seed, nodes)
-        self.broken: list[str] = []  # violations of rules that must be true at every moment
-        self.ids = IdGenerator(self.rng)
-        self.services = Services(self.store, self.ids, LoopClock())
-
-    def lead(self) -> None:
-        self.dispatcher = self._dispatcher()
-        self._term = asyncio.get_running_loop().create_task(self._whole_term())
-        self.leads = True
-        self.lead_since = asyncio.get_running_loop().time()
-
-    async def _whole_term(self) -> None:
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self.dispatcher.run())
-            group.create_task(leader_loops.run_leader_loops(self.store, self._loops(), LoopClock()))
-
-    def _loops(self) -> list[Loop]:
-        return [
-            *leader_loops.service_loops(self.ids, Scheduler(stacks=ComposeRules())),
-            ConstraintEnforcer(),
-            Reaper(),
-        ]
-
-
 class Workload:
     """Creates, changes and removes services at random."""
 
-    def __init__(self, world: ClusterWorld) -> None:
-        self.world = world
-        self.rng = world.rng
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self.cluster = cluster
+        self.rng = random.Random(f"workload {cluster.seed}")
+        self.broken: list[str] = []  # violations of rules that must be true at every moment
         self._made = 0
+        self._has_elections = sum(bool(machine.manager) for machine in cluster.machines) > 1
+        cluster.on_start = self._on_start
+
+    @property
+    def services(self) -> Services:
+        return self.cluster.manager.api.services
+
+    def _on_start(self, process: Process) -> None:
+        process.program = Program(stop_s=self.rng.uniform(0, 0.5))
 
     async def step(self) -> None:
         what = self.rng.choices(
             ["create", "update", "scale", "remove", "node", "promote", "exit", "fault"],
             [14, 16, 14, 5, 14, 3, 12, 10],
         )[0]
+        await self.cluster.until(self.cluster.find_leader)
         with contextlib.suppress(ShoalError):  # the API may refuse a random request
             await getattr(self, f"_{what}")()
+        await self.cluster.until(self.cluster.find_leader)
         self.finish_jobs(0.3)
 
     def finish_jobs(self, share: float) -> None:
         """End the containers of some jobs."""
-        for machine, id, task in live(self.world):
+        view = self.cluster.view()
+        for process in self.cluster.running():
+            task = view.get(Task, process.task_id)
             if task is not None and task.job_iteration is not None and self.rng.random() < share:
-                machine.engine.exit(id, 1 if self.rng.random() < 0.2 else 0)
+                process.exit(1 if self.rng.random() < 0.2 else 0)
 
-    async def end_failures(self) -> None:
-        """End all simulated failures, so that the cluster can reach the wanted state."""
-        for machine in self.world.machines:
-            machine.silence(False)
-            await self.set_node(machine, Availability.ACTIVE)
-
-    async def set_node(self, machine: Machine, availability: Availability) -> None:
-        def write(tx) -> None:  # type: ignore[no-untyped-def]
-            node = tx.get(Node, machine.id)
-            tx.put(replace(node, spec=replace(node.spec, availability=availability)))
-
-        await self.world.store.update(write)
+    async def activate_nodes(self) -> None:
+        """Let all nodes take tasks, so that the cluster can reach the wanted state."""
+        await asyncio.sleep(10)  # the last step may have begun a change of the leader
+        for machine in self.cluster.machines:
+            await set_availability(machine, Availability.ACTIVE)
 
     async def _create(self) -> None:
-        if len(self.world.store.view().find(Service)) >= 6:
+        if len(self.cluster.view().find(Service)) >= 6:
             return
         self._made += 1
         rng, name = self.rng, f"s{self._made}"
@@ -132,7 +110,7 @@ class Workload:
             mode=mode,
             update_config=None if mode.is_job else update,
         )
-        await self.world.services.create(_restarting(spec))
+        await self.services.create(_restarting(spec))
 
     def _ports(self) -> tuple[PortConfig, ...]:
         kind = self.rng.random()
@@ -145,79 +123,98 @@ class Workload:
             image = f"web:{self.rng.randint(1, 1000)}"
             template = build.task_spec(image=image, networks=["net"])
             spec = _restarting(replace(service.spec, task_template=template))
-            await self.world.services.update(service.id, service.version.index, spec)
+            await self.services.update(service.id, service.version.index, spec)
 
     async def _scale(self) -> None:
         service = self._any()
         if service is not None and service.spec.mode.replicated is not None:
             mode = ServiceMode(replicated=ReplicatedService(replicas=self.rng.randint(0, 6)))
             spec = replace(service.spec, mode=mode)
-            await self.world.services.update(service.id, service.version.index, spec)
+            await self.services.update(service.id, service.version.index, spec)
 
     async def _remove(self) -> None:
         if (service := self._any()) is not None:
-            await self.world.services.remove(service.id)
+            await self.services.remove(service.id)
 
     async def _node(self) -> None:
-        machine = self.rng.choice(self.world.machines)
+        machine = self.rng.choice(self.cluster.machines)
         choices = [Availability.ACTIVE, Availability.ACTIVE, Availability.DRAIN, Availability.PAUSE]
-        await self.set_node(machine, self.rng.choice(choices))
+        await set_availability(machine, self.rng.choice(choices))
 
     async def _promote(self) -> None:
-        machine, role = self.rng.choice(self.world.machines), self.rng.choice(list(Role))
-
-        def write(tx) -> None:  # type: ignore[no-untyped-def]
-            node = tx.get(Node, machine.id)
-            tx.put(replace(node, spec=replace(node.spec, role=role)))
-
-        await self.world.store.update(write)
+        if not self._has_elections:
+            return  # a lone manager's Raft ticks too slowly for peers
+        nodes = self.cluster.manager.api.nodes
+        node = nodes.get(self.rng.choice(self.cluster.machines).name)
+        spec = replace(node.spec, role=self.rng.choice(list(Role)))
+        await nodes.update(node.id, node.version.index, spec)
 
     async def _exit(self) -> None:
-        found = list(live(self.world))
-        if found:
-            machine, id, _ = self.rng.choice(found)
-            machine.engine.exit(id, self.rng.choice([0, 1, 137]))
+        if processes := self.cluster.running():
+            self.rng.choice(processes).exit(self.rng.choice([0, 1, 137]))
 
     async def _fault(self) -> None:
-        machine = self.rng.choice(self.world.machines)
+        machine = self.rng.choice(self.cluster.machines)
         match self.rng.choice(["cut", "silence", "restart", "leader"]):
             case "cut":
-                machine.cut()
+                self.cluster.network.close_connections(machine.address)
             case "silence":
-                machine.silence(True)
+                machine.cut_off()
                 await asyncio.sleep(self.rng.uniform(0, 20))
-                machine.silence(False)
+                machine.reconnect()
             case "restart":
-                await machine.restart()
+                await machine.restart_daemon()
             case "leader":
-                await self.world.end_term()
-                await asyncio.sleep(self.rng.uniform(0, 1))
-                self.world.lead()
+                leader = self.cluster.leader
+                leader.kill_daemon()
+                await asyncio.sleep(self.rng.uniform(0, 3))
+                await leader.start()
 
     def _any(self) -> Service | None:
-        found = [s for s in self.world.store.view().find(Service) if not s.pending_delete]
+        found = [s for s in self.cluster.view().find(Service) if not s.pending_delete]
         return self.rng.choice(found) if found else None
 
 
 class Checks:
     """Checks the rules that must be true at every moment. `broken` lists violations."""
 
-    def __init__(self, world: ClusterWorld) -> None:
-        self.world = world
-        self.broken = world.broken
+    def __init__(self, cluster: SimulatedCluster, broken: list[str]) -> None:
+        self.cluster = cluster
+        self.broken = broken
+        self._view = cluster.view()
+        self._index = cluster.manager.store.version
         # service id -> version of its spec, and the slots that an update is changing
         self._engaged: dict[str, tuple[object, set[int]]] = {}
         # task id -> its addresses, also for tasks that were removed
         self._addresses: dict[str, tuple[Hashable, ...]] = {}
 
-    async def watch(self) -> None:
-        with self.world.store.watch() as watcher:
-            while True:
-                for event in await watcher.next():
-                    old, new = event.old, event.object
-                    if isinstance(new, Task) and event.action != "remove":
-                        self._note(old if isinstance(old, Task) else None, new)
-                self._look()
+    @contextlib.contextmanager
+    def watching(self) -> Iterator[None]:
+        """Check each entry of the log on the first manager that applies it, whoever leads."""
+        apply = Store.apply
+
+        def apply_and_check(store: Store, index: int, data: bytes) -> None:
+            is_managers = any(
+                machine.manager and machine.manager.store is store
+                for machine in self.cluster.machines
+            )  # dry runs have stores too
+            with store.watch() as watcher:
+                apply(store, index, data)
+                if is_managers and index > self._index:
+                    self._index = index
+                    self._view = store.view()
+                    self._check(watcher.take_events())
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Store, "apply", apply_and_check)
+            yield
+
+    def _check(self, events: Iterable[Event]) -> None:
+        for event in events:
+            old, new = event.old, event.object
+            if isinstance(new, Task) and event.action != "remove":
+                self._note(old if isinstance(old, Task) else None, new)
+        self._look()
 
     def _note(self, old: Task | None, new: Task) -> None:
         self._addresses[new.id] = tuple(
@@ -225,7 +222,7 @@ class Checks:
             for each in new.networks_attachments
             for address in each.addresses
         )
-        service = self.world.store.view().get(Service, new.service_id)
+        service = self._view.get(Service, new.service_id)
         if service is None or not is_in_progress(service) or new.job_iteration is not None:
             return
         spec, slots = self._engaged.get(service.id, (None, set()))
@@ -250,7 +247,7 @@ class Checks:
 
         A task on a node that is down serves nobody, so an update goes on without its slot.
         """
-        view = self.world.store.view()
+        view = self._view
         return any(
             task.status.state is S.RUNNING
             and task.desired_state is S.RUNNING
@@ -261,7 +258,7 @@ class Checks:
 
     def _is_replaced(self, old: Task, new: Task) -> bool:
         """Whether an update replaces a task that ran well."""
-        node = self.world.store.view().get(Node, new.node_id)
+        node = self._view.get(Node, new.node_id)
         return (
             old.desired_state is S.RUNNING
             and new.desired_state is S.SHUTDOWN
@@ -272,14 +269,17 @@ class Checks:
         )
 
     def _look(self) -> None:
-        view = self.world.store.view()
+        view = self._view
         tasks = [task for task in view.find(Task) if task.status.state <= S.RUNNING]
         owners: dict[Hashable, str] = {}
         for task in tasks:
             self._claim(owners, task.id, self._addresses.get(task.id, ()))
-        for machine, id, _ in live(self.world):
+        for process in self.cluster.running():
+            id = process.task_id
             self._claim(owners, id, self._addresses.get(id, ()))
-            ports = [("host", machine.id, port.published_port) for port in self._host_ports(id)]
+            ports = [
+                ("host", process.machine, port.published_port) for port in self._host_ports(id)
+            ]
             self._claim(owners, id, ports)
         for service in view.find(Service):
             vips = [(vip.network_id, vip.addr) for vip in service.endpoint.virtual_ips]
@@ -288,7 +288,7 @@ class Checks:
             self._check_job(service, tasks)
 
     def _host_ports(self, task_id: str) -> Iterable[PortConfig]:
-        task = self.world.store.view().get(Task, task_id)
+        task = self._view.get(Task, task_id)
         return [p for p in task.ports if p.publish_mode == "host"] if task is not None else []
 
     def _claim(self, owners: dict[Hashable, str], owner: str, things: Iterable[Hashable]) -> None:
@@ -312,19 +312,9 @@ class Checks:
             self.broken.append(f"{service.spec.name}: {len(under_way)} at once")
 
 
-def live(world: AgentsWorld) -> Iterable[tuple[Machine, str, Task | None]]:
-    """Return the running containers with their tasks."""
-    view = world.store.view()
-    for machine in world.machines:
-        for id in machine.engine.task_ids():
-            seen = machine.engine.container_state(id)
-            if seen is not None and seen.is_live:
-                yield machine, id, view.get(Task, id)
-
-
-def unsettled(world: ClusterWorld) -> list[str]:
+def unsettled(cluster: SimulatedCluster) -> list[str]:
     """Return a text for each difference between the cluster and its wanted state."""
-    view, found = world.store.view(), []
+    view, found = cluster.view(), []
     wanted: set[tuple[str, str]] = set()
     for task in view.find(Task):
         if not view.get(Service, task.service_id):
@@ -333,7 +323,7 @@ def unsettled(world: ClusterWorld) -> list[str]:
             wanted.add((task.node_id, task.id))
     for service in view.find(Service):
         found += _unsettled(service, view.find(Task, service_id=service.id))
-    there = {(machine.id, id) for machine, id, _ in live(world)}
+    there = {(process.machine.node_id, process.task_id) for process in cluster.running()}
     found += [f"{at} runs, but should not" for at in sorted(there - wanted)]
     found += [f"{at} should run" for at in sorted(wanted - there)]
     return found
@@ -383,38 +373,34 @@ def _restarting(spec: Spec) -> Spec:
     return replace(spec, task_template=replace(spec.task_template, restart_policy=policy))
 
 
-async def run(directory: Path, seed: int, steps: int) -> list[str]:
+async def run(seed: int, steps: int, managers: int = 1) -> list[str]:
     """Run one simulation, and return the rules that the cluster broke during it or in the end."""
-    return await play(Workload(ClusterWorld(directory, seed, nodes=5)), steps)
+    async with overlay_cluster(seed, managers=managers, workers=4 - managers) as cluster:
+        return await play(Workload(cluster), steps)
 
 
 async def play(work: Workload, steps: int) -> list[str]:
-    """Do the same as `run`, with any workload and its world."""
-    world = work.world
-    async with world.running():
-        checks = Checks(world)
-        watching = asyncio.get_running_loop().create_task(checks.watch())
-        try:
-            for _ in range(steps):
-                await work.step()
-                await asyncio.sleep(work.rng.expovariate(2))
-            await work.end_failures()
-            at_the_end = await _end(world, work)
-            return checks.broken + at_the_end
-        finally:
-            watching.cancel()
+    """Do the same as `run`, with any workload. The first step that breaks a rule is the last."""
+    with Checks(work.cluster, work.broken).watching():
+        for _ in range(steps):
+            await work.step()
+            await asyncio.sleep(work.rng.expovariate(2))
+            if work.broken:
+                return work.broken
+        await work.activate_nodes()
+        at_the_end = await _end(work.cluster, work)
+    return work.broken + at_the_end
 
 
-async def _end(world: ClusterWorld, work: Workload) -> list[str]:
+async def _end(cluster: SimulatedCluster, work: Workload) -> list[str]:
     for _ in range(240):
         work.finish_jobs(0.5)
         await asyncio.sleep(1)
-        if world.term_failed:
-            raise world.term_failed
-        if not unsettled(world):
+        if not unsettled(cluster):
             break
-    if found := unsettled(world):
-        return found
-    version = world.store.version
+    if differences := unsettled(cluster):
+        return differences
+    version = cluster.manager.store.version
     await asyncio.sleep(QUIET_S)
-    return [f"still writing after {QUIET_S} s"] if world.store.version > version + 5 else []
+    writes = cluster.manager.store.version - version
+    return [f"still writing after {QUIET_S} s: {writes} entries"] if writes > 5 else []
