@@ -85,7 +85,7 @@ def a_loop_writes_without_end(patch: Patch) -> None:
 
 
 # These defects show in few runs, so their search begins with a seed that has found them.
-FIRST_SEEDS = {host_ports_are_not_counted: 2, changes_in_large_services_are_missed: 7}
+FIRST_SEEDS = {host_ports_are_not_counted: 2, changes_in_large_services_are_missed: 6}
 
 
 @pytest.mark.parametrize(
