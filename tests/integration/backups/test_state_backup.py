@@ -41,6 +41,7 @@ def objects_in_backup(backup: bytes, key: str) -> dict[str, Object]:
     }
 
 
+@pytest.mark.release_check
 def test_a_backup_restores_a_cluster_that_lost_all_managers(
     cluster: Cluster, tmp_path: Path
 ) -> None:

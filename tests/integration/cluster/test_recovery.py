@@ -64,6 +64,7 @@ def running(machine: Machine, name: str) -> list[dict[str, Any]]:
     return [task for task in tasks if task["Status"]["State"] == "running"]
 
 
+@pytest.mark.release_check
 def test_without_quorum_reads_work_and_writes_fail_at_once(cluster: Cluster) -> None:
     """The output of reads has a warning. When one manager comes back, writes work again."""
     cluster.up(3)
@@ -136,6 +137,7 @@ def all_answer(story: Scenario, machine: Machine, count: int) -> bool:
 
 
 @pytest.mark.skipif(shutil.which("docker") is None, reason="docker is missing")
+@pytest.mark.release_check
 def test_managers_can_be_demoted_and_removed_with_docker_commands(cluster: Cluster) -> None:
     """Changes that would lose the quorum are refused.
 
