@@ -37,10 +37,12 @@ def test_a_hiccup_costs_no_request_task_job_or_connection(
     assert broken_promises(site, row) == []
 
 
+@pytest.mark.release_check
 def test_a_task_serves_again_if_its_node_returns_before_the_successor_runs(site: Site) -> None:
     assert broken_promises(site, ROWS["away"]) == []
 
 
+@pytest.mark.release_check
 def test_nodes_keep_using_tasks_that_only_the_leader_cannot_reach(site: Site) -> None:
     assert broken_promises(site, ROWS["path"]) == []
 
