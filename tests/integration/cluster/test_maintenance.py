@@ -83,6 +83,7 @@ def lab(cluster: Cluster) -> Cluster:
     return cluster
 
 
+@pytest.mark.release_check
 def test_a_drain_loses_no_request_and_no_job(lab: Cluster, tmp_path: Path) -> None:
     first, _, last = lab.machines
     for name in ("m1", "m2"):
@@ -110,6 +111,7 @@ def test_a_drain_loses_no_request_and_no_job(lab: Cluster, tmp_path: Path) -> No
     shoal(lab, "node activate m3")
 
 
+@pytest.mark.release_check
 def test_a_site_does_not_wait_for_the_worker_on_its_volume(lab: Cluster, tmp_path: Path) -> None:
     first, home, target = lab.machines
     visitor = Client(lab, first.ip)
@@ -154,6 +156,7 @@ def test_a_site_does_not_wait_for_the_worker_on_its_volume(lab: Cluster, tmp_pat
     wait_until(lambda: version(visitor, "b.test") == "2", "the site answers again", 30)
 
 
+@pytest.mark.release_check
 def test_a_stack_is_deployed_just_after_a_power_cut(lab: Cluster, tmp_path: Path) -> None:
     first, _, last = lab.machines
     visitor = Client(lab, first.ip)
