@@ -99,6 +99,7 @@ def test_a_stateful_replica_keeps_its_files_as_under_compose(cluster, shell):
     assert "books_db" not in shell.run("shoal volume ls --all-nodes")
 
 
+@pytest.mark.release_check
 def test_the_volume_of_the_last_replica_is_kept_under_its_random_name(cluster, shell):
     stack = Stack(cluster, shell, "pair", "on")
     stack.deploy(1, replicas=2)
@@ -116,6 +117,7 @@ def test_the_volume_of_the_last_replica_is_kept_under_its_random_name(cluster, s
         assert volume not in str(machine.api.get("/volumes"))
 
 
+@pytest.mark.release_check
 def test_other_tasks_keep_only_what_swarm_or_a_volume_keeps(cluster, shell):
     stack = Stack(cluster, shell, "site", "off")
     stack.deploy(1)
@@ -132,6 +134,7 @@ def test_other_tasks_keep_only_what_swarm_or_a_volume_keeps(cluster, shell):
     shell.run("shoal service rm plain_db")
 
 
+@pytest.mark.release_check
 def test_code_in_an_images_volume_is_that_of_each_release(shell):
     shell.run("mkdir pages")
     (shell.home / "pages/compose.yaml").write_text(
