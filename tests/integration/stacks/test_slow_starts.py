@@ -70,6 +70,7 @@ def find_container(cluster, service):
     return found
 
 
+@pytest.mark.release_check
 def test_a_setup_that_outlasts_its_check_fails_the_deployment_and_finishes(cluster, shell):
     write_database(shell, "held", "{test: pg_isready -h 127.0.0.1, interval: 1s}", HELD_SETUP)
     deploy = f"cd held; {DEPLOY} held"
@@ -92,6 +93,7 @@ def test_a_setup_that_outlasts_its_check_fails_the_deployment_and_finishes(clust
     shell.run(deploy)  # its migration reads both tables
 
 
+@pytest.mark.release_check
 def test_an_unhealthy_database_is_reported_and_its_successor_is_not_stopped(cluster, shell):
     """The file `busy` stands for a log that takes long to replay."""
     busy = "/var/lib/postgresql/data/busy"
@@ -117,6 +119,7 @@ def test_no_early_check_finds_the_temporary_server_of_a_setup(shell):
     shell.run(f"cd early; {DEPLOY} early")
 
 
+@pytest.mark.release_check
 def test_a_migration_and_a_worker_ignore_the_check_of_their_image(cluster, shell):
     check = {"Test": ["CMD", "false"], "Interval": 10**8, "Retries": 1}
     config = {"Cmd": ["sleep", "999"], "StopSignal": "KILL", "Healthcheck": check}
@@ -133,6 +136,7 @@ def test_a_migration_and_a_worker_ignore_the_check_of_their_image(cluster, shell
     assert "healthcheck: {disable: true}" in shell.run(f"{DEPLOY} -f server.yaml server", 1)
 
 
+@pytest.mark.release_check
 def test_a_worker_that_crashes_after_its_boot_is_rolled_back(cluster, shell):
     def deploy(script, exit_code):
         worker = {"image": "jobs", "command": ["sh", "-c", script], "restart": "unless-stopped"}
