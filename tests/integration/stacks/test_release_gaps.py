@@ -93,6 +93,7 @@ def warnings_in(output):
     return re.findall(r"^Warning: .*", output, re.MULTILINE)
 
 
+@pytest.mark.release_check
 def test_an_app_with_uploads_gets_one_advice_that_closes_the_gap(cluster, deploy):
     assert not warnings_in(deploy("shop", SHOP, 1))
     [advice] = warnings_in(deploy("shop", SHOP, 2))
@@ -107,6 +108,7 @@ def test_an_app_with_uploads_gets_one_advice_that_closes_the_gap(cluster, deploy
     assert set(statuses) == {200}
 
 
+@pytest.mark.release_check
 def test_a_long_job_is_named_while_the_command_waits_for_it(cluster, deploy):
     api = cluster.machines[0].api
     deploy("jobs", JOBS, 1)
@@ -121,6 +123,7 @@ def test_a_long_job_is_named_while_the_command_waits_for_it(cluster, deploy):
     assert f"jobs_app: 0 of 1 tasks running: {reason}\n" in output
 
 
+@pytest.mark.release_check
 def test_an_ordinary_release_prints_at_most_six_lines(cluster, deploy):
     # Until somebody decides about certificates, a warning rightly asks for that.
     cluster.machines[0].api.post("/shoal/acme/disable")
