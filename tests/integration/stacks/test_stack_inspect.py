@@ -57,6 +57,7 @@ def test_what_the_cluster_has_learned_is_shown(shell):
     assert "8080/tcp" in web["must answer"]["Value"]
 
 
+@pytest.mark.release_check
 def test_a_home_can_be_moved(shell):
     home = decisions(shell, "web")["home"]
     other = "m2" if home["Value"].startswith("m1;") else "m1"
@@ -64,12 +65,14 @@ def test_a_home_can_be_moved(shell):
     assert decisions(shell, "web")["home"]["Value"].startswith(f"{other};")
 
 
+@pytest.mark.release_check
 def test_an_image_can_be_built_again(shell):
     assert "sources are unchanged" in shell.run(f"{DEPLOY} shop")
     override = decisions(shell, "worker")["image"]["Override"]
     assert "built in" in shell.run(f"{DEPLOY} {override} shop")
 
 
+@pytest.mark.release_check
 def test_a_health_check_takes_the_place_of_awaited_ports(shell):
     wait_until(lambda: "awaited ports" in decisions(shell, "web"), "its port is known", 45)
     assert decisions(shell, "web")["awaited ports"]["Override"] == "healthcheck.test: COMMAND"
