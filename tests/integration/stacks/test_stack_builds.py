@@ -253,6 +253,7 @@ def test_only_changed_sources_replace_tasks_whichever_manager_is_asked(project: 
 
 
 @pytest.mark.parametrize("other", ["manager", "role"])
+@pytest.mark.release_check
 def test_no_cache_lasts_through_releases_with_another_cache(project: Project, other: str) -> None:
     project.write("web/Dockerfile", f"{DOCKERFILE}COPY page /\n")
     first = project.via.host
@@ -293,6 +294,7 @@ def test_a_roles_layers_do_not_reach_another_stack(project: Project, stage: str)
 
 
 @pytest.mark.parametrize(("first", "second"), [("admin",) * 2, ("admin", "role"), ("role",) * 2])
+@pytest.mark.release_check
 def test_a_build_without_a_cache_takes_steps_from_a_deployed_image_that_it_can_trust(
     project: Project, first: str, second: str
 ) -> None:
@@ -308,6 +310,7 @@ def test_a_build_without_a_cache_takes_steps_from_a_deployed_image_that_it_can_t
 
 
 @pytest.mark.parametrize("arguments", ["[]", "[SOURCE_DATE_EPOCH=1700000000]"])
+@pytest.mark.release_check
 def test_a_file_that_is_not_copied_replaces_no_task_whoever_deploys(
     project: Project, arguments: str
 ) -> None:
@@ -324,6 +327,7 @@ def test_a_file_that_is_not_copied_replaces_no_task_whoever_deploys(
 
 
 @pytest.mark.parametrize("changes_a_file", [True, False])
+@pytest.mark.release_check
 def test_an_admins_deployment_gives_a_roles_image_to_no_further_service(
     project: Project, changes_a_file: bool
 ) -> None:
@@ -341,6 +345,7 @@ def test_an_admins_deployment_gives_a_roles_image_to_no_further_service(
 
 
 @pytest.mark.parametrize("other", ["same cache", "role", "other manager"])
+@pytest.mark.release_check
 def test_a_new_service_with_the_same_build_replaces_no_task(project: Project, other: str) -> None:
     first = project.add_deploy_role() if other == "role" else project.via.host
     second = project.lab.machines[1].host if other == "other manager" else first
@@ -353,6 +358,7 @@ def test_a_new_service_with_the_same_build_replaces_no_task(project: Project, ot
     assert "sources are unchanged" in project.deploy(host=first)
 
 
+@pytest.mark.release_check
 def test_a_role_adds_a_service_with_the_build_of_a_privileged_one(project: Project) -> None:
     privileged = f"{COMPOSE}    cap_add: [SYS_ADMIN]\n"
     project.write("compose.yaml", privileged)
@@ -366,6 +372,7 @@ def test_a_role_adds_a_service_with_the_build_of_a_privileged_one(project: Proje
     assert project.inspect()["Spec"]["TaskTemplate"] == template
 
 
+@pytest.mark.release_check
 def test_a_rebuild_takes_a_new_base_image_that_has_the_same_steps(project: Project) -> None:
     project.write("web/Dockerfile", f"FROM {project.name}-base AS base\nFROM base\nENV A=1\n")
     project.write("web/Dockerfile.base", ONE_STAGE)
@@ -386,6 +393,7 @@ def test_a_rebuild_takes_a_new_base_image_that_has_the_same_steps(project: Proje
         ("linux/OWN, linux/s390x", "same"),
     ],
 )
+@pytest.mark.release_check
 def test_a_rebuild_after_no_cache_gives_the_same_image(
     project: Project, platforms: str, first_file: str
 ) -> None:
@@ -429,6 +437,7 @@ def test_a_build_that_fails_or_is_cancelled_changes_nothing(project: Project) ->
     assert [service["Spec"] for service in project.via.api.get("/services")] == [before]
 
 
+@pytest.mark.release_check
 def test_a_deployment_waits_for_a_leader_after_its_build(project: Project) -> None:
     others = project.lab.machines[1:3]
     project.write("web/Dockerfile", f"{ONE_STAGE}RUN until [ -e /go ]; do sleep 0.1; done\n")
@@ -568,6 +577,7 @@ def test_a_shared_image_stays_while_it_is_named_and_then_goes(project: Project) 
     assert project.via.api.get("/images/tool:3/json")
 
 
+@pytest.mark.release_check
 def test_a_rollback_finds_its_image_after_a_prune_and_the_builders_death(project: Project) -> None:
     builder = next(one for one in project.lab.machines if one is not project.lab.leader())
     project.via = builder
