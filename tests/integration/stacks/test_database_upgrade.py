@@ -33,6 +33,7 @@ def database_task(cluster):
     return task
 
 
+@pytest.mark.release_check
 def test_a_new_tag_is_refused_and_the_steps_bring_the_rows_to_the_new_version(cluster):
     shell = LaptopShell(cluster, 2)
     cluster.load(stand_ins.cached(stand_ins.postgres(), stand_ins.cache_directory()))

@@ -46,6 +46,7 @@ def write_checkouts(shell):
     )
 
 
+@pytest.mark.release_check
 def test_releases_a_password_and_a_rollback_with_one_env_file(cluster):
     shell = LaptopShell(cluster)
     cluster.load(stand_ins.cached(stand_ins.postgres(), stand_ins.cache_directory()))
