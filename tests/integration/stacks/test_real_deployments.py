@@ -180,6 +180,7 @@ def pebble(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterat
         assert "Traceback" not in machine.log.read_text()
 
 
+@pytest.mark.release_check
 def test_the_shop(cluster: Cluster, pebble: Pebble, tmp_path) -> None:
     ci = Pipeline(cluster, Shop(tmp_path))
     for name in ("shop_db_password", "shop_redis_password"):
@@ -206,6 +207,7 @@ def test_the_shop(cluster: Cluster, pebble: Pebble, tmp_path) -> None:
 @pytest.mark.skipif(
     not GITEA.exists(), reason="Gitea is missing: tests/support/install/gitea.sh, with micromamba"
 )
+@pytest.mark.release_check
 def test_gitea(cluster: Cluster, pebble: Pebble, tmp_path) -> None:
     cluster.load(gitea_image())
     ci = Pipeline(cluster, Gitea(tmp_path))

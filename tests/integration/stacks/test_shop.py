@@ -14,6 +14,7 @@ from lab.cluster import Cluster
 from lab.machine import Machine
 from lab.routes import Client
 from tests.support.lab import docker_cli
+from tests.support.lab.matrices import split_cases
 from tests.support.lab.shop import COMPOSE_FILE, REPLICAS, SHOAL, Customers, Shop, item
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
@@ -28,7 +29,7 @@ def lab(cluster: Cluster) -> Cluster:
     return cluster
 
 
-@pytest.fixture(params=["shoal", "docker"])
+@pytest.fixture
 def shop(request: pytest.FixtureRequest, lab: Cluster, tmp_path: Path) -> Iterator[Shop]:
     program = SHOAL if request.param == "shoal" else (docker_cli.newest(),)
     shop = Shop(lab, program, f"shop-{request.param}", 8080, tmp_path)
@@ -49,6 +50,7 @@ def shop(request: pytest.FixtureRequest, lab: Cluster, tmp_path: Path) -> Iterat
     shop.run("secret", "rm", *SECRETS)
 
 
+@pytest.mark.parametrize("shop", split_cases(["shoal", "docker"], in_ci=["docker"]), indirect=True)
 def test_no_acknowledged_order_is_lost(shop: Shop) -> None:
     shop.deploy()
     first = shop.place("db")
@@ -220,6 +222,7 @@ def back_up_and_restore(shop: Shop, customers: Customers, home: Machine, to: Mac
 
 
 @pytest.mark.parametrize("shop", ["shoal"], indirect=True)
+@pytest.mark.release_check
 def test_uploads_under_the_host_name_reach_each_replica_and_the_worker(shop: Shop) -> None:
     https, notes = COMPOSE_FILE.with_name("https.yaml"), {}
     for release in ("1", "2"):
