@@ -201,6 +201,7 @@ def test_a_directory_of_the_node_is_created_only_at_the_first_start(m1):
         m1.api.post("/shoal/nodes/paths", {"Paths": ["data"]})
 
 
+@pytest.mark.release_check
 def test_a_conflict_of_a_single_file_stays_visible_until_the_flag(m1, tmp_path):
     def run(*arguments):
         command = [sys.executable, "-m", "cli.main", *arguments]

@@ -113,6 +113,7 @@ def test_a_path_that_a_node_has_is_bound_from_every_checkout(lab, tmp_path):
     assert shoal(lab, bob, "service", "exec", "blog_web", "cat", "/data/table") == "row"
 
 
+@pytest.mark.release_check
 def test_the_data_follows_a_new_name_of_the_service_and_its_path(lab, tmp_path):
     # The old task stops slowly, so a new one that did not wait would start before its last line.
     script = "trap 'sleep 2; echo stop >>/data/log; exit' TERM; echo start >>/data/log"

@@ -147,6 +147,7 @@ def load_images(cluster: Cluster, machines: list[Machine]) -> None:
     cluster.load(*forge_images.archives())
 
 
+@pytest.mark.release_check
 def test_edits_a_second_checkout_a_rollback_and_a_recovery_lose_nothing(cluster, tmp_path):
     cluster.prepare(5, 1)
     old, new, laptop = cluster.machines[:3], cluster.machines[3:], Laptop(cluster)

@@ -1,0 +1,113 @@
+"""Deploys compose files with relative paths, from several checkouts."""
+
+import re
+import shutil
+
+from tests.sim.cluster.steps import append_to, deploy, in_checkout, output_of
+from tests.support.cluster.cluster import simulated_cluster
+from tests.support.cluster.queries import only_process
+from tests.support.cluster.registry import Program
+from tests.support.paths import ROOT
+
+# The service and the path of a mounted file, and of files in a read-only and a writable directory.
+EDITED = {
+    "nginx.conf": ("forge_proxy", "/etc/nginx/nginx.conf"),
+    "html/index.html": ("forge_proxy", "/usr/share/nginx/html/index.html"),
+    "prometheus/prometheus.yml": ("forge_prometheus", "/etc/prometheus/prometheus.yml"),
+}
+WRITTEN = {
+    "forge_db": "/var/lib/postgresql/data/PG_VERSION",
+    "forge_gitea": "/data/gitea/conf/app.ini",
+    "forge_prometheus": "/prometheus/samples",
+}
+# What `docker compose up` leaves in a checkout.
+LOCAL_DATA = {
+    "pgdata/PG_VERSION": "9\n",
+    "pgdata/from-the-laptop": "rows",
+    "gitea/gitea/conf/app.ini": "[database]\nHOST = laptop\n",
+}
+
+
+async def deploy_forge(cluster, version, flags="", code=0):
+    for file in map(cluster.project.joinpath, EDITED):
+        file.write_text(re.sub(r"version-\d", f"version-{version}", file.read_text()))
+    line = f"stack deploy -f compose.yaml -f shoal.yaml {flags} forge"
+    return await output_of(cluster, line, code=code)
+
+
+def check_forge(cluster, version):
+    assert cluster.proxies.visit("forge.test").status == 200
+    for service, path in EDITED.values():
+        assert f"version-{version}" in only_process(cluster, service).read(path)
+    for service, path in WRITTEN.items():
+        assert only_process(cluster, service).read(path) == "17"
+
+
+async def test_edits_a_second_checkout_and_a_rollback_lose_nothing():
+    async with simulated_cluster(workers=1) as cluster:
+        for name in ("forge", "other name"):
+            shutil.copytree(ROOT / "tests/data/forge", cluster.project / name)
+        with in_checkout(cluster, "forge"):
+            await deploy_forge(cluster, 1)
+            for service, path in WRITTEN.items():
+                only_process(cluster, service).write(path, "17")
+            check_forge(cluster, 1)
+            unaffected = cluster.running("forge_db") + cluster.running("forge_gitea")
+            await deploy_forge(cluster, 2)
+        assert await cluster.settle()
+        check_forge(cluster, 2)
+        assert all(process.is_running for process in unaffected)
+
+        with in_checkout(cluster, "other name") as checkout:
+            for path in checkout.rglob("*"):
+                path.chmod(0o700 if path.is_dir() else 0o600)
+            before = cluster.running()
+            await deploy_forge(cluster, 2)
+            assert cluster.running() == before
+            cluster.write(LOCAL_DATA)
+            assert "app.ini is not in git" in await deploy_forge(cluster, 3, code=1)
+            await deploy_forge(cluster, 3, "--keep-files")
+        assert await cluster.settle()
+        check_forge(cluster, 3)
+        database = only_process(cluster, "forge_db")
+        assert not database.path("/var/lib/postgresql/data/from-the-laptop").exists()
+
+        await cluster.shoal("stack rollback forge")
+        assert await cluster.settle()
+        check_forge(cluster, 2)
+
+
+async def test_the_data_follows_a_new_name_of_the_service_and_its_path():
+    async def deploy_renamed(flags="", code=0):
+        services = {"store": {"image": "box:1", "volumes": ["rows:/data"]}}
+        return await deploy(cluster, f"{flags} notes", services, volumes=["rows"], code=code)
+
+    async with simulated_cluster(workers=1) as cluster:
+        cluster.registry.push("box:1", Program(stop_s=2))
+        await deploy(cluster, "notes", {"db": {"image": "box:1", "volumes": ["./db:/data"]}})
+        old = only_process(cluster, "notes_db")
+        old.write("/data/table", "row")
+        assert "add: --rename-volume ./db=rows" in await deploy_renamed(code=1)
+        await deploy_renamed("--rename-volume=./db=rows")
+        new = only_process(cluster, "notes_store")
+        assert new.read("/data/table") == "row"
+        assert old.ended_s <= new.started_s
+        assert "Nothing differs" in await deploy_renamed()
+
+
+async def test_a_conflict_of_a_single_file_stays_visible_until_the_flag():
+    services = {"app": {"image": "box:1", "volumes": ["./users.yml:/users.yml"]}}
+    async with simulated_cluster() as cluster:
+        cluster.write({"users.yml": "ann bob"})
+        await deploy(cluster, "--path ./users.yml=volume users", services)
+        append_to(only_process(cluster, "users_app"), "/users.yml", " eve")
+        cluster.write({"users.yml": "ann"})
+
+        flag = "--conflict ./users.yml=project"
+        for line in (*["stack deploy users"] * 2, "stack plan users", "why users_app"):
+            assert flag in (await cluster.attempt(line)).output, line
+        assert flag not in await deploy(cluster, f"{flag} users", services)
+        assert only_process(cluster, "users_app").read("/users.yml") == "ann"
+        only_process(cluster, "users_app").write("/users.yml", "newer")
+        assert "Nothing differs" in await deploy(cluster, f"{flag} users", services)
+        assert only_process(cluster, "users_app").read("/users.yml") == "newer"
