@@ -151,6 +151,7 @@ def test_a_volume_moves_with_its_service(cluster):
     assert numbers(old)[: len(left)] == left
 
 
+@pytest.mark.release_check
 def test_volumes_are_backed_up_and_restored(cluster):
     """The volumes of a service can be backed up and restored.
 
@@ -295,6 +296,7 @@ def states(manager, service):
     return [t["Status"]["State"] for t in tasks if t["DesiredState"] in ("running", "complete")]
 
 
+@pytest.mark.release_check
 def test_no_prune_takes_the_volume_of_a_service_that_waits(cluster):
     cluster.up(3, managers=1)
     manager, worker, _ = cluster.machines
