@@ -26,6 +26,20 @@ sys.stdin.read()
 """
 
 
+def test_a_test_message_reaches_the_receiver(cluster):
+    cluster.up(2, managers=2)
+    leader, follower = cluster.machines
+    shoal(follower, "alert", "add", "--name", "pager", "http://127.0.0.1:8099/")
+    command = leader.enter([sys.executable, "-c", RECEIVER])
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as receiver:
+        assert receiver.stdout.readline() == b"{}\n"
+        shoal(follower, "alert", "test", "pager")
+        message = json.loads(receiver.stdout.readline())["message"]
+    assert message == "Shoal on m1\nThis is a test of the alert pager."
+    shoal(follower, "alert", "rm", "pager")
+
+
+@pytest.mark.release_check
 def test_a_lasting_error_is_posted_and_the_url_stays_secret(cluster, tmp_path):
     cluster.up(2, managers=2)
     leader, follower = cluster.machines

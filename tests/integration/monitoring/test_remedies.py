@@ -54,6 +54,7 @@ def wait_well(lab, name, node):
     wait_until(lambda: remedies(lab, name) == [], f"{name} has no problem", WAIT_S)
 
 
+@pytest.mark.release_check
 def test_the_files_of_a_drained_node_move(lab):
     first, _, old = lab.machines
     create(lab, "db", "--constraint node.hostname==m3 --mount source=rows,target=/data")
@@ -108,6 +109,7 @@ def test_a_manager_waits_for_a_port_that_another_program_has(lab):
     lab.wait_ready(3)
 
 
+@pytest.mark.release_check
 def test_a_manager_that_is_gone_for_good_is_demoted_and_removed(lab):
     first, second, _ = lab.machines
     for name in shoal(first, "service", "ls", "-q").split():
