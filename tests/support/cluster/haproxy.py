@@ -47,8 +47,8 @@ class HAProxy:
         self._servers[backend] = servers[1:] + servers[:1]
         return servers
 
-    def count(self, backend: str, status: int) -> None:
-        self._responses[backend, f"{status // 100}xx"] += 1
+    def count(self, backend: str, status: int, times: int) -> None:
+        self._responses[backend, f"{status // 100}xx"] += times
 
     def run_command(self, text: str) -> str:
         match text.replace(" <<\n", " ").split():

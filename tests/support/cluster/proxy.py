@@ -41,8 +41,11 @@ class Proxies:
         self._cluster = cluster
         self._loaded: dict[Process, HAProxy] = {}
 
-    def visit(self, host: str, path: str = "/", *, at: str = "m1") -> Response:
-        """Request a page from the proxy of the machine `at`. Raises OSError if none runs."""
+    def visit(self, host: str, path: str = "/", *, at: str = "m1", times: int = 1) -> Response:
+        """Request a page from the proxy of the machine `at`. Raises OSError if none runs.
+
+        The proxy counts the response so many `times`, which is cheaper than many requests.
+        """
         machine = self._cluster[at]
         haproxy = self._loaded.get(_proxy_process(machine))
         if haproxy is None:
@@ -54,7 +57,7 @@ class Proxies:
             response = Response(308)
         else:
             response = self._forward(machine.address, haproxy.next_servers(backend))
-        haproxy.count(backend, response.status)
+        haproxy.count(backend, response.status, times)
         return response
 
     def reachable_tasks(self, source: str) -> dict[str, Process]:
