@@ -4,8 +4,6 @@ import asyncio
 import datetime as dt
 import os
 import random
-from collections import Counter
-from typing import NamedTuple
 
 import pytest
 from msgspec.structs import replace
@@ -13,10 +11,10 @@ from msgspec.structs import replace
 from common.model.alert import Consumer, Incident, IncidentKind, Shortage, ShortageKind
 from common.model.deployment import Deployment
 from common.model.extension_labels import DEPENDS_ON, STATEFUL
-from common.model.node import Node, NodeState
 from common.model.service import Service, UpdateConfig
 from common.model.stack import StackSpec
 from common.model.task import (
+    SECOND,
     Placement,
     ResourceRequirements,
     Resources,
@@ -24,7 +22,6 @@ from common.model.task import (
     Task,
     TaskState,
 )
-from common.protocol.usage_history import RouteTraffic
 from common.reason_codes import Reason
 from manager.alerts.notifications import ErrorTracker, format_message
 from manager.deployments import history
@@ -34,95 +31,80 @@ from manager.diagnosis.crash_problems import crash_problems
 from manager.diagnosis.deployment_problems import deployment_problems, release_error_problems
 from manager.diagnosis.service_problems import service_problems
 from manager.diagnosis.shortage_problems import shortage_problems
-from manager.dispatcher import status_updates
-from manager.routes.listing import all_routes
 from manager.routes.readings import read_routes
 from manager.routes.traffic_history import STEP
 from manager.verdicts import outside_causes
-from manager.verdicts.late_failures import WATCH
 from manager.verdicts.progress import evaluate_deploy_step, evaluate_service
-from tests.sim.deployment_cluster import cluster
 from tests.support import build
-from tests.support.fakes.fake_agents import image_of, until
-from tests.support.fakes.idle_monitor import idle_monitor
+from tests.support.cluster.registry import Program
+from tests.support.deployment_driver import (
+    CRASHES,
+    FOREVER,
+    IS_LONG_RUN,
+    cluster,
+)
 from tests.support.fakes.memory_proposer import LoopClock
 
 __all__ = ["cluster"]
 
-SEEDS = int(os.environ.get("RELEASE_SEEDS", "20"))
-FOREVER = 10**6
+SEEDS = int(os.environ.get("RELEASE_SEEDS", "20" if IS_LONG_RUN else "3"))
 
 
-class Program(NamedTuple):
-    boots_s: float = 0
-    ends_s: float = FOREVER
-    times: int = FOREVER  # so many of its tasks end in each slot
-    exit_code: int = 1
+def worker(boots_s=0, ends_s=FOREVER, times=FOREVER, exit_code=1):
+    """Return a program without ports. It ends in the first `times` tasks of each slot."""
+
+    def on_start(process):
+        started = process.machine.cluster.started
+        runs = [run for run in started if (run.name, run.image) == (process.name, process.image)]
+        if len(runs) <= times:
+            # Nodes look at ports at whole seconds. `test_verdicts.py` has an end at such a look.
+            process.exit_after(ends_s + 0.01, exit_code)
+
+    return Program(boot_s=boots_s, ports=(), on_start=on_start)
 
 
 class Site:
-    """Lets the running tasks of a cluster report what their nodes would."""
+    """A stack with a worker and a database."""
 
-    def __init__(self, cluster, group):
+    def __init__(self, cluster):
         self.cluster = cluster
-        self.programs = {}  # by image
-        self._group = group
-        self._starts = Counter()
-        self.players = [group.create_task(self._follow())]
-
-    async def _follow(self):
-        known = set()
-        async for event in self.cluster.store.events():
-            task = event.object
-            if isinstance(task, Task) and task.status.is_up and task.id not in known:
-                known.add(task.id)
-                self.players.append(self._group.create_task(self._play(task)))
-
-    async def _play(self, task):
-        program = self.programs.get(image_of(task), Program())
-        self._starts[image_of(task), task.slot] += 1
-        ends_s = program.ends_s
-        if self._starts[image_of(task), task.slot] > program.times:
-            ends_s = FOREVER
-        end = {"state": TaskState.COMPLETE}
-        if program.exit_code:
-            end = {"state": TaskState.FAILED, "err": "exit 1", "reason_code": Reason.CRASHED.value}
-        reports = []
-        if program.boots_s > 3:
-            reports.append((3, {"reason_code": Reason.BOOTING.value}))
-            last = Reason.BUSY if program.boots_s > 60 else Reason.NONE
-            reports.append((min(program.boots_s + 2, 62), {"reason_code": last.value}))
-        began = task.status.timestamp
-        end["timestamp"] = began + dt.timedelta(seconds=ends_s)
-        for at_s, fields in [*(report for report in reports if report[0] < ends_s), (ends_s, end)]:
-            await asyncio.sleep(at_s - (LoopClock().now() - began).total_seconds())
-            news = {task.id: replace(task.status, **fields)}, {task.id: task.node_id}
-            await self.cluster.store.update(
-                lambda tx, news=news: status_updates.store_statuses(tx, *news)
-            )
+        self.programs = cluster.programs
+        self.db_node = "m1"
+        self._db_labels = {}
+        cluster.server = worker()
 
     def stack(self, version, program=None, *, other=1, **spec):
         if program:
             self.programs[f"jobs:{version}"] = program
         jobs = build.service("s_jobs", image=f"jobs:{version}", **spec).spec
-        return StackSpec(name="s", services=(jobs, build.service("s_db", image=f"db:{other}").spec))
+        db = build.service(
+            "s_db",
+            image=f"db:{other}",
+            labels=self._db_labels,
+            constraints=[f"node.hostname=={self.db_node}"],
+        ).spec
+        return StackSpec(name="s", services=(jobs, db))
 
     async def deploy(self, *stack, goes_back=False, other=1, **spec):
         stack = self.stack(*stack, other=other, **spec)
         return await self.cluster.deploy(stack, rollback_on_failure=goes_back, author="Ann")
 
-    async def change_leader(self):
-        await self.cluster.leader.kill()
-        self.cluster.leader.start()
-
     async def crash(self, name):
         [task] = self.cluster.tasks(name)
-        await self.cluster.put(replace(task, status=replace(task.status, state=TaskState.FAILED)))
+        await self.cluster.exit(task, 1)
+
+    def check_database(self):
+        """Give it a health check. Only a stateful task goes on when that fails."""
+        check = {"Test": ["CMD", "check"], "Interval": 2 * SECOND, "Retries": 1}
+        self.cluster.simulation.registry.push("db:1", Healthcheck=check)
+        self.programs["db:1"] = Program()
+        self._db_labels = {STATEFUL: "on"}
 
     async def report_health(self, name, reason):
-        [task] = self.cluster.tasks(name)
-        status = replace(task.status, reason_code=reason.value, timestamp=LoopClock().now())
-        await self.cluster.put(replace(task, status=status))
+        cluster = self.cluster
+        [task] = cluster.tasks(name)
+        cluster.process_of(task).program = Program(is_healthy=reason is Reason.HEALTHY)
+        await cluster.simulation.until(lambda: cluster.tasks(name)[0].status.reason is reason)
 
     async def record_kill(self, victim, grower):
         """Store that a node has killed a process of the service `victim` for lack of memory."""
@@ -144,12 +126,8 @@ class Site:
 
 
 @pytest.fixture
-async def site(cluster):
-    async with asyncio.TaskGroup() as group:
-        site = Site(cluster, group)
-        yield site
-        for player in site.players:
-            player.cancel()
+def site(cluster):
+    return Site(cluster)
 
 
 def took_s(deployment):
@@ -167,11 +145,11 @@ async def test_a_release_fails_exactly_if_its_crashes_repeat(site, seed):
     is_first = rng.random() < 0.3
     if not is_first:
         await site.deploy(1, **spec)
-    stack = site.stack(2, Program(boots_s, ends_s, crashes), **spec)
+    stack = site.stack(2, worker(boots_s, ends_s, crashes), **spec)
     begun = await site.cluster.start(stack, rollback_on_failure=not is_first)
     for _ in range(rng.randrange(3)):
         await asyncio.sleep(rng.random() * ends_s)
-        await site.change_leader()
+        await site.cluster.change_leader()
     ended = await site.cluster.ended(begun.number)
     assert ended.verdict == ("failed" if crashes > 1 else "ready"), ended.error
     if crashes > 1 and is_first:
@@ -186,16 +164,16 @@ async def test_a_release_fails_exactly_if_its_crashes_repeat(site, seed):
 async def test_a_converged_service_may_still_fail_while_another_is_awaited(site, is_first):
     if not is_first:
         await site.deploy(1)
-    site.programs["db:2"] = Program(boots_s=20)
-    ended = await site.deploy(2, Program(ends_s=12), other=2)
+    site.programs["db:2"] = worker(boots_s=20)
+    ended = await site.deploy(2, worker(ends_s=12), other=2)
     assert ended.state == "failed"
     assert ended.error.startswith("s_jobs: a task failed")
 
 
 async def test_an_app_may_crash_for_as_long_as_its_database_boots(site):
-    site.programs["db:1"] = Program(boots_s=35)
-    assert (await site.deploy(1, Program(ends_s=1, times=7))).verdict == "ready"
-    await site.change_leader()
+    site.programs["db:1"] = worker(boots_s=35)
+    assert (await site.deploy(1, worker(ends_s=1, times=7))).verdict == "ready"
+    await site.cluster.change_leader()
     await asyncio.sleep(60)
     assert (await site.cluster.ended(1)).verdict == "ready"
 
@@ -203,19 +181,16 @@ async def test_an_app_may_crash_for_as_long_as_its_database_boots(site):
 async def test_a_crash_that_the_orchestrator_has_yet_to_see_gets_its_second_attempt(site):
     spec = {"replicas": 2, "update": UpdateConfig(parallelism=0)}
     await site.deploy(1, **spec)
-    await site.cluster.start(site.stack(2, Program(boots_s=20), **spec))
+    await site.cluster.start(site.stack(2, worker(boots_s=20), **spec))
     await asyncio.sleep(10)
     crash = {"state": TaskState.FAILED, "err": "exit 1", "reason_code": Reason.CRASHED.value}
-    first, second = (
-        replace(task, status=replace(task.status, **crash))
-        for task in site.cluster.store.view().all(Task)
-        if image_of(task) == "jobs:2"
-    )
-    await site.cluster.put(first)
+    first, second = site.cluster.tasks("jobs")
+    await site.cluster.exit(first, 1)
     await asyncio.sleep(1)
 
     def look(tx):
-        tx.put(second)
+        task = tx.get(Task, second.id)
+        tx.put(replace(task, status=replace(task.status, **crash)))
         steps = history.list_deployments(tx, "s")[0].steps
         return [evaluate_deploy_step(tx, step, LoopClock().now()).verdict for step in steps]
 
@@ -226,20 +201,20 @@ async def test_a_crash_that_the_orchestrator_has_yet_to_see_gets_its_second_atte
 async def test_no_second_attempt_is_awaited_if_it_would_come_late(site):
     restart = RestartPolicy(delay=3600 * 10**9)
     await site.deploy(1, restart=restart)
-    assert (await site.deploy(2, Program(ends_s=1), restart=restart)).state == "failed"
+    assert (await site.deploy(2, worker(ends_s=1), restart=restart)).state == "failed"
 
 
 async def test_more_replicas_of_a_busy_worker_are_not_taken_for_booting(site):
     await site.deploy(1)
     await asyncio.sleep(100)
-    assert 5 <= took_s(await site.deploy(1, Program(boots_s=FOREVER), replicas=3)) < 7
+    assert 5 <= took_s(await site.deploy(1, worker(boots_s=FOREVER), replicas=3)) < 7
 
 
 @pytest.mark.parametrize("ends_s", [12, 17])
 async def test_a_crash_in_or_after_the_boot_is_rolled_back_if_the_service_asks(site, ends_s):
     update = UpdateConfig(failure_action="rollback")
     await site.deploy(1, update=update)
-    assert (await site.deploy(2, Program(12, ends_s), update=update)).state == "failed"
+    assert (await site.deploy(2, worker(12, ends_s), update=update)).state == "failed"
     await asyncio.sleep(30)
     assert site.cluster.serving("jobs") == ["jobs:1"]
 
@@ -247,25 +222,21 @@ async def test_a_crash_in_or_after_the_boot_is_rolled_back_if_the_service_asks(s
 async def test_only_a_slow_boot_makes_a_deployment_longer(site):
     assert took_s(await site.deploy(1)) < 6
     assert took_s(await site.deploy(2)) < 7
-    assert 25 < took_s(await site.deploy(3, Program(boots_s=20))) < 29
+    assert 25 < took_s(await site.deploy(3, worker(boots_s=20))) < 29
 
 
 async def test_a_program_that_is_always_busy_is_awaited_in_full_only_once(site):
-    first = await site.deploy(1, Program(boots_s=FOREVER), update=UpdateConfig(order="start-first"))
+    first = await site.deploy(1, worker(boots_s=FOREVER), update=UpdateConfig(order="start-first"))
     assert (first.verdict, took_s(first) < 70) == ("ready", True)
-    await site.cluster.start(site.stack(2, Program(FOREVER)))
-    await asyncio.sleep(2)
-    [old] = [task for task in site.cluster.store.view().all(Task) if image_of(task) == "jobs:1"]
-    await site.cluster.put(replace(old, status=replace(old.status, reason_code=Reason.BUSY.value)))
-    second = await site.cluster.ended(2)
+    second = await site.deploy(2, worker(boots_s=FOREVER))
     assert (second.verdict, took_s(second) < 25) == ("ready", True)
 
 
 @pytest.mark.parametrize(("boots_s", "ends_s"), [(0, 8), (7, 7), (4, 9), (30, 30)])
 async def test_a_program_may_end_with_0_again_and_again(site, boots_s, ends_s):
     for version in (1, 2):
-        site.programs[f"db:{version}"] = Program(boots_s=50)
-        program = Program(boots_s, ends_s, exit_code=0)
+        site.programs[f"db:{version}"] = worker(boots_s=50)
+        program = worker(boots_s, ends_s, exit_code=0)
         assert (await site.deploy(version, program, other=version)).verdict == "ready"
     await asyncio.sleep(700)
     assert (await site.cluster.ended(2)).state == "succeeded"
@@ -278,7 +249,7 @@ async def test_a_program_may_end_with_0_again_and_again(site, boots_s, ends_s):
 )
 async def test_a_worker_that_now_ends_with_0_is_unverified(site, order, condition, boots_s, ends_s):
     spec = {"restart": RestartPolicy(condition=condition), "update": UpdateConfig(order=order)}
-    ending = Program(boots_s, ends_s, exit_code=0)
+    ending = worker(boots_s, ends_s, exit_code=0)
     await site.deploy(1, **spec)
     ended = await site.deploy(2, ending, **spec)
     assert ended.verdict == "unverified"
@@ -290,7 +261,7 @@ async def test_a_worker_that_now_ends_with_0_is_unverified(site, order, conditio
 
 @pytest.mark.parametrize("ends_s", [1, 12])
 async def test_an_old_crash_loop_fails_only_a_deployment_that_changes_nothing_else(site, ends_s):
-    await site.deploy(1, Program(ends_s, ends_s))
+    await site.deploy(1, worker(ends_s, ends_s))
     await asyncio.sleep(100)
     ended = await site.deploy(1, other=2, goes_back=True)
     assert (ended.verdict, ended.rolled_back_by) == ("unverified", 0)
@@ -303,13 +274,11 @@ async def test_an_old_crash_loop_fails_only_a_deployment_that_changes_nothing_el
 async def test_crashes_after_the_end_mark_the_release_and_alert(site, restart, has_leader):
     for version in (1, 2):
         await site.deploy(version, restart=restart)
-    ended = await site.deploy(3, Program(ends_s=30), goes_back=True, restart=restart)
+    ended = await site.deploy(3, worker(ends_s=30), goes_back=True, restart=restart)
     assert ended.state == "succeeded"
     if not has_leader:
         await asyncio.sleep(50)
-        await site.cluster.leader.kill()
-        await asyncio.sleep(50)
-        site.cluster.leader.start()
+        await site.cluster.change_leader(pause_s=50)
     await asyncio.sleep(120)
     alerts = ErrorTracker(0, ())
     for second in range(0, 90, 3):
@@ -329,21 +298,22 @@ async def test_crashes_after_the_end_mark_the_release_and_alert(site, restart, h
 
 async def test_a_release_that_runs_well_again_is_cleared_by_the_next_one(site):
     await site.deploy(1)
-    await site.deploy(2, Program(ends_s=20, times=3))
+    await site.deploy(2, worker(ends_s=20, times=3))
     await asyncio.sleep(140)
     assert (site.states()[0], site.problems()) == ("failed", [])
-    await site.deploy(3, Program(ends_s=30))
+    await site.deploy(3, worker(ends_s=30))
     await asyncio.sleep(200)
     [problem] = site.problems()
     assert problem.remedy == "go back to deployment 2: shoal stack rollback s"
 
 
 async def test_a_rollback_skips_a_release_that_failed_later_only_when_it_is_told_to(site):
-    digests = [f"sha256:{number:064}" for number in range(3)]
+    digests = [site.cluster.simulation.registry.digest_of(f"jobs:{number}") for number in range(3)]
     for number, digest in enumerate(digests):
-        await site.deploy(f"1@{digest}", Program(ends_s=30 if number else FOREVER))
+        site.programs[f"jobs:{number}"] = worker(ends_s=30 if number else FOREVER)
+        await site.deploy(f"{number}@{digest}")
         await asyncio.sleep(200)
-    kept = await site.cluster.deployments.history("s")
+    kept = await site.cluster.api.deployments.history("s")
     assert (kept.rollback_to, kept.advised_rollback_to) == (2, 1)
     assert history.old_release_images(site.cluster.store.view(), digests) == []
     [problem] = site.problems()
@@ -359,7 +329,7 @@ async def test_a_rollback_skips_a_release_that_failed_later_only_when_it_is_told
 async def test_the_release_before_many_that_failed_later_is_kept(site):
     await site.deploy(1)
     for version in range(2, history.KEPT + 4):
-        await site.deploy(version, Program(ends_s=10))
+        await site.deploy(version, worker(ends_s=10))
         await asyncio.sleep(60)
     [problem] = site.problems()
     assert problem.remedy.endswith("--to 1 s")
@@ -369,10 +339,10 @@ async def test_the_release_before_many_that_failed_later_is_kept(site):
 async def test_a_pause_of_the_database_does_not_change_the_way_back(site, pause_s):
     """A paused database leaves no incident."""
     await site.deploy(1)
-    await site.deploy(2, Program(ends_s=10, times=4))
+    await site.deploy(2, worker(ends_s=10, times=4))
     await asyncio.sleep(70 + pause_s)
     assert site.states() == ["succeeded" if pause_s else "failed", "succeeded"]
-    await site.deploy(3, Program(ends_s=1), goes_back=True)
+    await site.deploy(3, worker(ends_s=1), goes_back=True)
     await asyncio.sleep(60)
     assert site.cluster.serving("jobs") == ["jobs:2"]
 
@@ -380,18 +350,18 @@ async def test_a_pause_of_the_database_does_not_change_the_way_back(site, pause_
 @pytest.mark.parametrize("has_new_leader", [False, True])
 async def test_a_release_that_runs_well_again_is_no_longer_blamed(site, has_new_leader):
     await site.deploy(1)
-    good = await site.deploy(2, Program(ends_s=10, times=4))
+    good = await site.deploy(2, worker(ends_s=10, times=4))
     await asyncio.sleep(70)
     assert site.states()[0] == "failed"
     if has_new_leader:
-        await site.change_leader()
+        await site.cluster.change_leader()
     await asyncio.sleep(90)
     assert await site.cluster.ended(2) == good
     assert site.problems() == []
 
 
 async def test_a_release_that_keeps_crashing_stays_blamed(site):
-    await site.deploy(1, Program(ends_s=100))
+    await site.deploy(1, worker(ends_s=100))
     await asyncio.sleep(330)
     for _ in range(100):
         assert site.states() == ["failed"]
@@ -400,10 +370,10 @@ async def test_a_release_that_keeps_crashing_stays_blamed(site):
 
 async def test_an_unverified_release_is_blamed_and_keeps_its_doubt(site):
     await site.deploy(1)
-    site.programs["db:1"] = Program(ends_s=12, boots_s=12)
+    site.programs["db:1"] = worker(ends_s=12, boots_s=12)
     await site.crash("db")
     await asyncio.sleep(100)
-    assert (await site.deploy(2, Program(ends_s=100))).verdict == "unverified"
+    assert (await site.deploy(2, worker(ends_s=100))).verdict == "unverified"
     await asyncio.sleep(330)
     assert [problem.text for problem in site.problems()] == [
         "deployment 2 by Ann has failed since its release"
@@ -416,37 +386,40 @@ async def test_an_unverified_release_is_blamed_and_keeps_its_doubt(site):
 async def test_only_crashes_that_no_dependency_explains_count(site, is_dependency, is_bad):
     labels = {DEPENDS_ON: "db:started"} if is_dependency else {}
     await site.deploy(1, labels=labels)
-    await site.deploy(2, Program(ends_s=10, times=FOREVER if is_bad else 4), labels=labels)
-    site.cluster.agents.fails["db:1"] = TaskState.FAILED
+    await site.deploy(2, worker(ends_s=10, times=FOREVER if is_bad else 4), labels=labels)
+    site.programs["db:1"] = CRASHES
     await site.crash("db")
     await asyncio.sleep(70)
     assert site.states()[0] == ("succeeded" if is_dependency else "failed")
     assert not (is_dependency and site.problems())
-    del site.cluster.agents.fails["db:1"]
+    del site.programs["db:1"]
     await asyncio.sleep(200)
     assert site.states()[0] == ("failed" if is_bad else "succeeded")
 
 
-@pytest.mark.parametrize(("after_s", "state"), [(1, "succeeded"), (200, "failed")])
+@pytest.mark.parametrize(("after_s", "state"), [(9, "succeeded"), (200, "failed")])
 async def test_a_cause_that_is_found_late_counts_if_it_began_in_time(site, after_s, state):
-    await site.deploy(1, Program(ends_s=10))
-    await until(site.cluster.store, lambda _: site.states() == ["failed"])
+    """The database's node falls silent `after_s` into the third run, whose crash brings blame."""
+    simulation = site.cluster.simulation
+    await site.cluster.add_workers("w1")
+    site.db_node = "w1"
+    spec = {"labels": {DEPENDS_ON: "db:started"}, "constraints": ["node.role==manager"]}
+    await site.deploy(1, worker(ends_s=10), **spec)
+    await simulation.until(lambda: sum(run.image == "jobs:1" for run in simulation.started) == 3)
     await asyncio.sleep(after_s)
-    view = site.cluster.store.view()
-    node = view.get(Node, next(t.node_id for t in view.all(Task) if image_of(t) == "jobs:1"))
-    now = LoopClock().now()
-    # A node is found to be down some heartbeats after its last one.
-    down = replace(node.status, state=NodeState.DOWN, down_since=now, awaited_until=now + WATCH)
-    await site.cluster.put(replace(node, status=down))
+    simulation["w1"].cut_off()
+    await simulation.until(lambda: site.states() == ["failed"])
+    await site.cluster.lose_node("w1")  # It is found to be down some heartbeats after its last one.
     await asyncio.sleep(1)
     assert site.states() == [state]
 
 
 @pytest.mark.parametrize("is_bad", [False, True])
 async def test_crashes_while_the_database_was_unhealthy_do_not_count_afterwards(site, is_bad):
+    site.check_database()
     labels = {DEPENDS_ON: "db:started"}
     await site.deploy(1, labels=labels)
-    await site.deploy(2, Program(ends_s=10, times=FOREVER if is_bad else 5), labels=labels)
+    await site.deploy(2, worker(ends_s=10, times=FOREVER if is_bad else 5), labels=labels)
     await site.report_health("db", Reason.FAILING_CHECK)
     await asyncio.sleep(55)
     assert site.states()[0] == "succeeded"
@@ -460,7 +433,7 @@ async def test_crashes_while_the_database_was_unhealthy_do_not_count_afterwards(
 @pytest.mark.parametrize(("grower", "state"), [("s_db", "succeeded"), ("s_jobs", "failed")])
 async def test_kills_for_memory_count_only_if_the_release_has_taken_it(site, grower, state):
     await site.deploy(1)
-    await site.deploy(2, Program(ends_s=10))
+    await site.deploy(2, worker(ends_s=10))
     for _ in range(6):
         await site.record_kill("s_jobs", grower)
         await asyncio.sleep(15)
@@ -468,69 +441,57 @@ async def test_kills_for_memory_count_only_if_the_release_has_taken_it(site, gro
 
 
 async def test_a_stateful_service_does_not_excuse_the_one_that_it_depends_on(site):
-    for version, program in ((1, None), (2, Program(ends_s=10))):
+    for version, program in ((1, None), (2, worker(ends_s=10))):
         stack = site.stack(version, program)
         jobs, db = stack.services
         db = replace(db, labels={**db.labels, STATEFUL: "on", DEPENDS_ON: "jobs:started"})
         assert (await site.cluster.deploy(replace(stack, services=(jobs, db)))).verdict == "ready"
-    site.cluster.agents.fails["db:1"] = TaskState.FAILED
+    site.programs["db:1"] = CRASHES
     await site.crash("db")
     await asyncio.sleep(70)
     assert site.states()[0] == "failed"
 
 
 async def test_a_node_that_only_an_earlier_task_has_used_excuses_nothing(site):
-    await site.deploy(1)
-    await site.deploy(2, Program(ends_s=100))
-    await asyncio.sleep(20)
-    [old] = [task for task in site.cluster.store.view().all(Task) if image_of(task) == "jobs:1"]
-    await site.cluster.put(replace(old, node_id="spare"))
-    await asyncio.sleep(40)
-    now = LoopClock().now()
-    spare = build.node("spare")
-    down = replace(spare.status, state=NodeState.DOWN, down_since=now)
-    await site.cluster.put(replace(spare, status=down))
-    await asyncio.sleep(290)
-    assert site.cluster.store.view().find(Incident, subject="spare")
+    await site.cluster.add_workers("w1")
+    await site.deploy(1, constraints=["node.role==worker"])
+    await site.deploy(2, worker(ends_s=100), constraints=["node.role==manager"])
+    await asyncio.sleep(60)
+    await site.cluster.lose_node("w1")
+    await asyncio.sleep(275)
+    assert site.cluster.store.view().find(Incident, subject=site.cluster.node("w1").id)
     assert site.states()[0] == "failed"
 
 
 async def test_after_a_rollback_that_failed_later_the_next_goes_further_back(site):
     for version in (1, 2, 3):
         await site.deploy(version)
-    site.programs["jobs:2"] = Program(ends_s=30)
+    site.programs["jobs:2"] = worker(ends_s=30)
     await site.cluster.roll_back()
     await asyncio.sleep(200)
     assert (await site.cluster.ended(4)).state == "failed"
     assert (await site.cluster.roll_back()).rollback_to == 1
 
 
-@pytest.mark.parametrize("program", [Program(ends_s=30, times=2), Program(ends_s=400)])
+@pytest.mark.parametrize("program", [worker(ends_s=30, times=2), worker(ends_s=400)])
 async def test_few_or_late_crashes_leave_a_release_good(site, program):
     await site.deploy(1, program)
     await asyncio.sleep(1500)
     assert [past.state for past in site.cluster.store.view().all(Deployment)] == ["succeeded"]
 
 
-class Visitors:
-    def __init__(self, site):
-        self._store = site.cluster.store
-        self._monitor = idle_monitor()
-        self._counts = Counter()
-
-    async def serve(self, seconds, percent):
-        """Send 100 requests in each step, and return the problems of the release afterwards."""
-        [route] = all_routes(self._store.view())
-        for _ in range(seconds // STEP.seconds):
-            await asyncio.sleep(STEP.seconds)
-            self._counts.update(requests=100, errors=percent)
-            counters = [RouteTraffic(route=route.name, latency_s=0, **self._counts)]
-            self._monitor.traffic.record({"n1": counters}, {route.name}, LoopClock().now())
-        view = self._store.view()
-        readings = read_routes(self._monitor, view, [])
-        return list(
-            release_error_problems(ClusterSnapshot(view, LoopClock().now(), routes=readings))
-        )
+async def serve(site, seconds, percent):
+    """Send 100 requests in each step, and return the problems of the release afterwards."""
+    simulation = site.cluster.simulation
+    [process] = simulation.running("s_jobs")
+    for _ in range(seconds // STEP.seconds):
+        for status, count in ((500, percent), (200, 100 - percent)):
+            process.program = Program(http_status=status)
+            assert simulation.proxies.visit("shop.test", times=count).status == status
+        await asyncio.sleep(STEP.seconds)
+    view = simulation.view()
+    readings = read_routes(simulation.manager.leader_components.routes.monitor, view, [])
+    return list(release_error_problems(ClusterSnapshot(view, LoopClock().now(), routes=readings)))
 
 
 @pytest.mark.parametrize(
@@ -545,82 +506,82 @@ class Visitors:
 )
 async def test_a_jump_in_errors_names_the_release(site, before, after, delay_s, is_jump):
     labels = {"shoal.route": "shop.test:80"}
+    site.cluster.server = Program()
     await site.deploy(1, labels=labels)
-    serve = Visitors(site).serve
-    await serve(300, before)
+    await serve(site, 300, before)
     await site.deploy(2, labels=labels)
-    assert await serve(delay_s, before) == []
+    assert await serve(site, delay_s, before) == []
     for seconds in (60, 900):
-        problems = [(problem.text, problem.remedy) for problem in await serve(seconds, after)]
+        problems = [(problem.text, problem.remedy) for problem in await serve(site, seconds, after)]
         text = "deployment 2 by Ann is followed by a jump in errors"
         assert problems == [(text, "go back to deployment 1: shoal stack rollback s")] * is_jump
-    assert await serve(60, before) == []
+    assert await serve(site, 60, before) == []
     assert (await site.cluster.ended(2)).state == "succeeded"
 
 
 async def release_with_visitors(site, **labels):
     labels["shoal.route"] = "shop.test:80"
+    site.cluster.server = Program()
     await site.deploy(1, labels=labels)
-    visitors = Visitors(site)
-    await visitors.serve(100, 0)
+    await serve(site, 100, 0)
     await site.deploy(2, labels=labels)
-    return visitors.serve
 
 
 async def test_the_first_errors_after_a_release_are_a_warning_without_a_rollback(site):
-    serve = await release_with_visitors(site)
-    assert await serve(20, 1) == []
-    [problem] = await serve(10, 30)
+    await release_with_visitors(site)
+    assert await serve(site, 20, 1) == []
+    [problem] = await serve(site, 10, 30)
     assert (problem.severity, problem.text) == (
         "warning",
         "deployment 2 is followed by some errors",
     )
     assert "rollback" not in problem.remedy
-    assert await serve(20, 0) == []
+    assert await serve(site, 20, 0) == []
 
 
 @pytest.mark.parametrize("is_bad", [False, True])
 async def test_errors_while_the_database_is_down_are_not_the_releases(site, is_bad):
-    serve = await release_with_visitors(site, **{DEPENDS_ON: "db:started"})
-    site.cluster.agents.fails["db:1"] = TaskState.FAILED
+    await release_with_visitors(site, **{DEPENDS_ON: "db:started"})
+    site.programs["db:1"] = CRASHES
     await site.crash("db")
-    assert await serve(90, 50) == []
-    del site.cluster.agents.fails["db:1"]
-    assert await serve(20, 50) == []
-    problems = await serve(90, 50 * is_bad)
+    assert await serve(site, 90, 50) == []
+    del site.programs["db:1"]
+    assert await serve(site, 20, 50) == []
+    problems = await serve(site, 90, 50 * is_bad)
     assert [problem.severity for problem in problems] == ["error"] * is_bad
 
 
 async def test_errors_while_the_database_was_unhealthy_do_not_count_afterwards(site):
-    serve = await release_with_visitors(site, **{DEPENDS_ON: "db:started"})
+    site.check_database()
+    await release_with_visitors(site, **{DEPENDS_ON: "db:started"})
     await site.report_health("db", Reason.FAILING_CHECK)
-    assert await serve(90, 50) == []
+    assert await serve(site, 90, 50) == []
     await site.report_health("db", Reason.HEALTHY)
-    assert await serve(10, 50) == []
-    assert [problem.severity for problem in await serve(90, 50)] == ["error"]
+    assert await serve(site, 10, 50) == []
+    assert [problem.severity for problem in await serve(site, 90, 50)] == ["error"]
 
 
 @pytest.mark.parametrize("grower", ["s_db", "s_jobs"])
 async def test_a_release_that_takes_the_memory_of_its_database_is_not_excused(site, grower):
-    serve = await release_with_visitors(site, **{DEPENDS_ON: "db:started"})
+    await release_with_visitors(site, **{DEPENDS_ON: "db:started"})
     for _ in range(4):
         await site.crash("db")
         await site.record_kill("s_db", grower)
-        problems = await serve(30, 50)
+        problems = await serve(site, 30, 50)
     assert [problem.severity for problem in problems] == ["error"] * (grower == "s_jobs")
 
 
 async def test_no_cause_is_sought_for_a_route_without_errors(site, monkeypatch):
     """The search reads the whole stack, and a console asks several times a second."""
-    serve = await release_with_visitors(site)
+    await release_with_visitors(site)
     monkeypatch.delattr(outside_causes, "find")
-    assert await serve(60, 0) == []
+    assert await serve(site, 60, 0) == []
 
 
 async def test_no_rollback_is_advised_after_the_service_has_gone_back_by_itself(site):
     update = UpdateConfig(failure_action="rollback")
     await site.deploy(1, update=update)
-    await site.deploy(2, Program(ends_s=1), update=update)
+    await site.deploy(2, worker(ends_s=1), update=update)
     await asyncio.sleep(60)
     [problem] = site.problems()
     assert problem.severity == "warning"
@@ -630,7 +591,7 @@ async def test_no_rollback_is_advised_after_the_service_has_gone_back_by_itself(
 @pytest.mark.parametrize("is_deployed", [True, False])
 async def test_a_paused_update_is_first_told_to_go_back_as_it_came(site, is_deployed):
     await site.deploy(1)
-    site.programs["jobs:2"] = Program(ends_s=1)
+    site.programs["jobs:2"] = worker(ends_s=1)
     if is_deployed:
         await site.deploy(2)
     else:
@@ -649,7 +610,7 @@ async def test_a_paused_update_is_first_told_to_go_back_as_it_came(site, is_depl
 
 async def test_a_release_that_runs_well_again_is_not_blamed_for_another_service(site):
     await site.deploy(1)
-    await site.deploy(2, Program(ends_s=20, times=3), other=2)
+    await site.deploy(2, worker(ends_s=20, times=3), other=2)
     await asyncio.sleep(140)
     await site.crash("db")
     assert (site.states()[0], site.problems()) == ("failed", [])
@@ -658,7 +619,7 @@ async def test_a_release_that_runs_well_again_is_not_blamed_for_another_service(
 @pytest.mark.parametrize(("version", "is_over"), [(2, True), (1, False)])
 async def test_a_higher_limit_ends_the_advice_to_go_back(site, version, is_over):
     await site.deploy(1)
-    await site.deploy(2, Program(ends_s=1), other=2)
+    await site.deploy(2, worker(ends_s=1), other=2)
     site.programs.clear()
     [jobs] = site.cluster.store.view().find(Service, name="s_jobs")
     task = replace(
@@ -697,7 +658,7 @@ async def record(site, kind, name, start, end):
 @pytest.mark.parametrize(("second", "flags"), [(2, "--to 1 "), (3, "")])
 async def test_two_broken_updates_are_both_taken_back(site, second, flags):
     await site.deploy(1)
-    site.programs[f"jobs:{second}"] = Program(ends_s=1)
+    site.programs[f"jobs:{second}"] = worker(ends_s=1)
     await update_by_hand(site, 2)
     await update_by_hand(site, second, placement=Placement(constraints=("node.labels.a!=b",)))
     await asyncio.sleep(20)
@@ -713,7 +674,7 @@ async def test_two_broken_updates_are_both_taken_back(site, second, flags):
 
 async def test_a_revision_that_crashed_until_its_end_is_skipped(site):
     await site.deploy(1)
-    site.programs |= {"jobs:2": Program(ends_s=100), "jobs:3": Program(ends_s=1)}
+    site.programs |= {"jobs:2": worker(ends_s=100), "jobs:3": worker(ends_s=1)}
     await update_by_hand(site, 2)
     await asyncio.sleep(110)
     now = LoopClock().now() - dt.timedelta(seconds=5)
@@ -726,12 +687,12 @@ async def test_a_revision_that_crashed_until_its_end_is_skipped(site):
 @pytest.mark.parametrize(("times", "state"), [(3, "succeeded"), (FOREVER, "failed")])
 async def test_an_update_by_hand_does_not_bring_back_the_blame_for_past_crashes(site, times, state):
     await site.deploy(1)
-    await site.deploy(2, Program(ends_s=20, times=times), other=2)
+    await site.deploy(2, worker(ends_s=20, times=times), other=2)
     await asyncio.sleep(130)
     now = LoopClock().now()
     await record(site, IncidentKind.TASK_FAILED, "s_jobs", now - dt.timedelta(seconds=110), now)
     assert site.states()[0] == "failed"
-    site.programs["jobs:3"] = Program(ends_s=1)
+    site.programs["jobs:3"] = worker(ends_s=1)
     await update_by_hand(site, 3)
     await asyncio.sleep(20)
     flags = "--to 1 " if state == "failed" else ""
@@ -742,7 +703,7 @@ async def test_an_update_by_hand_does_not_bring_back_the_blame_for_past_crashes(
 async def test_the_next_release_marks_one_that_the_watcher_has_yet_to_see(site, monkeypatch):
     monkeypatch.setattr(ReleaseWatcher, "on_event", lambda *_: None)
     await site.deploy(1)
-    await site.deploy(2, Program(ends_s=20))
+    await site.deploy(2, worker(ends_s=20))
     await asyncio.sleep(100)
     assert site.states() == ["succeeded", "succeeded"]
     await site.deploy(3)
@@ -754,7 +715,7 @@ async def test_an_update_by_hand_that_crashes_after_its_watch_is_told_to_go_back
     site, ends_s, is_blamed
 ):
     await site.deploy(1)
-    site.programs["jobs:2"] = Program(ends_s=ends_s)
+    site.programs["jobs:2"] = worker(ends_s=ends_s)
     await update_by_hand(site, 2)
     await asyncio.sleep(3.5 * ends_s)
     assert [problem.text for problem in service_findings(site)] == ["its tasks keep failing"]
@@ -764,7 +725,7 @@ async def test_an_update_by_hand_that_crashes_after_its_watch_is_told_to_go_back
 @pytest.mark.parametrize(("back_s", "is_over"), [(60, True), (None, False), (200, False)])
 async def test_crashes_are_over_when_the_database_is_back(site, back_s, is_over):
     start = LoopClock().now()
-    await site.deploy(1, Program(ends_s=100, times=3), labels={DEPENDS_ON: "s_db"})
+    await site.deploy(1, worker(ends_s=100, times=3), labels={DEPENDS_ON: "s_db"})
     await asyncio.sleep(380 - (LoopClock().now() - start).total_seconds())
     end = back_s and LoopClock().now() - dt.timedelta(seconds=back_s)
     await record(site, IncidentKind.NO_TASK, "s_db", start, end)
@@ -777,7 +738,7 @@ async def test_crashes_are_over_when_the_database_is_back(site, back_s, is_over)
 @pytest.mark.parametrize("is_back", [False, True])
 async def test_the_rollback_comes_second_while_the_database_is_away(site, is_back):
     await site.deploy(1, labels={DEPENDS_ON: "s_db"})
-    site.programs["jobs:2"] = Program(ends_s=1)
+    site.programs["jobs:2"] = worker(ends_s=1)
     await update_by_hand(site, 2)
     await asyncio.sleep(20)
     now = LoopClock().now()
@@ -788,7 +749,7 @@ async def test_the_rollback_comes_second_while_the_database_is_away(site, is_bac
 
 async def test_an_update_by_hand_that_found_no_task_to_replace_is_told_to_go_back(site):
     await site.deploy(1)
-    site.programs["jobs:2"] = Program(ends_s=1)
+    site.programs["jobs:2"] = worker(ends_s=1)
     for spec in (site.stack(1, replicas=0), site.stack(2)):
         await asyncio.sleep(20)
         jobs = site.cluster.api.services.get("s_jobs")
@@ -808,8 +769,8 @@ async def test_a_release_that_is_killed_at_its_limit_is_first_told_to_go_back(
     """After 12 seconds, the update is complete, but the deployment still waits for the database."""
     limits = ResourceRequirements(limits=Resources(memory_bytes=16 << 20))
     await site.deploy(1)
-    site.programs["db:2"] = Program(boots_s=20)
-    stack = site.stack(2, Program(ends_s=ends_s), other=2)
+    site.programs["db:2"] = worker(boots_s=20)
+    stack = site.stack(2, worker(ends_s=ends_s), other=2)
     spec, db = stack.services
     limited = replace(spec, task_template=replace(spec.task_template, resources=limits))
     await site.cluster.deploy(replace(stack, services=(limited, db)))
@@ -824,7 +785,7 @@ async def test_a_limit_that_was_raised_too_little_is_raised_again(site):
     await site.deploy(1)
     await update_by_hand(site, 1, resources=low)
     await asyncio.sleep(3600)
-    site.programs["jobs:1"] = Program(ends_s=1)
+    site.programs["jobs:1"] = worker(ends_s=1)
     await update_by_hand(site, 1, resources=higher)
     await asyncio.sleep(20)
     assert site.cluster.api.services.get("s_jobs").update_status.state == "paused"

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from common.errors import Conflict, Forbidden
 from common.model.access_control import AccessRole, Caller
 from common.model.caller_context import acting_as
-from common.model.cluster import Cluster
 from common.model.deployment import DeploymentRequest
 from common.model.extension_labels import ROUTE, ROUTE_PASSWORD, ROUTE_TRUSTED, STACK
 from common.model.image import RegistryAuth
@@ -17,20 +16,23 @@ from common.model.proxy_network import PROXY
 from common.model.secret import SecretSpec
 from common.model.service import EndpointSpec
 from common.model.stack import StackSpec
-from common.model.task import PortConfig, RestartPolicy, TaskState
-from common.version import VERSION
+from common.model.task import PortConfig, RestartPolicy
 from manager.routes import proxy_service
-from tests.sim.deployment_cluster import cluster, service, site, stack
 from tests.support import build
+from tests.support.deployment_driver import (
+    FOREVER,
+    cluster,
+)
+from tests.support.migrating_stack import (
+    service,
+    site,
+    stack,
+    web_follows_its_migration,
+)
 
-__all__ = ["cluster"]
+__all__ = ["cluster", "web_follows_its_migration"]
 
 CI = Caller(name="ci", via="access", role=AccessRole.DEPLOY, stacks=("s",))
-
-
-@pytest.fixture(autouse=True)
-async def _newest_release(cluster):
-    await cluster.put(replace(cluster.store.view().find(Cluster)[0], release=VERSION))
 
 
 @pytest.mark.parametrize("mode", ["ingress", "host"])
@@ -78,7 +80,7 @@ async def test_a_role_cannot_replace_what_a_held_service_of_an_admin_will_get(cl
     await cluster.deploy(stack(1))
     await secrets.create(SecretSpec(name="login", data=b"a:b"))
     web = replace(web, labels=web.labels | {ROUTE: "a.test:80", ROUTE_PASSWORD: "login"})
-    await cluster.leader.kill()
+    cluster.job_s = FOREVER
     await cluster.start(replace(stack(2), services=(db, migrate, web)))
     own = SecretSpec(data=b"c:d", labels={STACK: "s"})
     with acting_as(CI):
@@ -88,11 +90,10 @@ async def test_a_role_cannot_replace_what_a_held_service_of_an_admin_will_get(cl
             await secrets.create(replace(own, name="s_login"))
         await secrets.create(replace(own, name="s_other"))
         # Its own deployment ends that of the admin.
-        proposal = cluster.deployments.prepare(DeploymentRequest(stack=stack(3)))
-        await cluster.api.planner.plan(lambda tx: cluster.deployments.dry_run(tx, proposal))
+        proposal = cluster.api.deployments.prepare(DeploymentRequest(stack=stack(3)))
+        await cluster.api.planner.plan(lambda tx: cluster.api.deployments.dry_run(tx, proposal))
         await cluster.start(stack(3))
         await secrets.rotate("s_key", own)
-    cluster.leader.start()
 
 
 @pytest.mark.parametrize(
@@ -107,7 +108,7 @@ async def test_a_deployment_starts_a_server_that_has_ended_with_exit_code_0(
     spec = StackSpec(name="s", services=(one.spec,))
     await cluster.deploy(spec)
     [task] = cluster.tasks(image)
-    await cluster.put(replace(task, status=replace(task.status, state=TaskState.COMPLETE)))
+    await cluster.exit(task, 0)
     await asyncio.sleep(30)
     assert (await cluster.deploy(spec)).state == "succeeded"
     assert bool(cluster.tasks(image)) is is_started
@@ -118,10 +119,11 @@ async def test_a_deployment_names_a_paused_node_that_keeps_the_old_global_task(c
         agent = build.service("s_agent", image=f"agent:{version}", global_=True)
         return StackSpec(name="s", services=(agent.spec,))
 
+    await cluster.add_workers("w1")
     await cluster.deploy(agents(1))
-    await cluster.put(build.node("n1", availability=Availability.PAUSE))
+    await cluster.update_node("w1", availability=Availability.PAUSE)
     assert (await cluster.deploy(agents(1))).state == "succeeded"
-    assert "node n1 is paused" in (await cluster.deploy(agents(2))).error
-    await cluster.put(build.node("n1"))
+    assert "node w1 is paused" in (await cluster.deploy(agents(2))).error
+    await cluster.update_node("w1", availability=Availability.ACTIVE)
     await asyncio.sleep(60)
-    assert (cluster.serving("agent"), cluster.problems()) == (["agent:2"] * 3, [])
+    assert (cluster.serving("agent"), cluster.problems()) == (["agent:2"] * 2, [])

@@ -4,6 +4,7 @@ Each image names its version, so that the tasks show which code runs.
 """
 
 import asyncio
+import itertools
 import os
 import random
 
@@ -11,7 +12,6 @@ import pytest
 from msgspec.structs import replace
 
 from common.errors import Conflict, Forbidden, Invalid
-from common.ids import IdGenerator
 from common.model.access_control import AccessRole, Caller
 from common.model.caller_context import acting_as
 from common.model.cluster import TaskDefaults
@@ -20,7 +20,7 @@ from common.model.extension_labels import AUTOSCALE, AUTOSCALE_CPU, DEPENDS_ON, 
 from common.model.image import RegistryAuth
 from common.model.mounts import Mount
 from common.model.network import Network, NetworkSpec
-from common.model.node import Availability, Node, NodeState
+from common.model.node import Availability
 from common.model.secret import Secret, SecretSpec
 from common.model.service import (
     ReplicatedJob,
@@ -38,26 +38,51 @@ from common.model.task import (
     Placement,
     RestartPolicy,
     Task,
-    TaskState,
 )
-from common.version import VERSION
 from manager.access.authorization import authorize_exec
-from manager.allocator.allocator import Allocator
 from manager.api.stack_run import store_one_off_job
 from manager.deployments import history
-from manager.deployments.compose_rules import ComposeRules
-from manager.deployments.deployer import Deployer
 from manager.orchestrator.secret_versions import referenced_ids
-from manager.scheduler.scheduler import Scheduler
 from manager.verdicts.progress import absent_node_warnings
-from tests.sim.deployment_cluster import NoRoutes, cluster, service, site, stack
 from tests.support import build
-from tests.support.fakes.fake_agents import Leader, image_of, running
-from tests.support.fakes.memory_proposer import LoopClock
+from tests.support.cluster.registry import Program
+from tests.support.deployment_driver import (
+    CRASHES,
+    IS_LONG_RUN,
+    cluster,
+)
+from tests.support.fakes.fake_agents import image_of, running
+from tests.support.migrating_stack import (
+    migrations,
+    service,
+    site,
+    stack,
+    web_follows_its_migration,
+)
 
-__all__ = ["cluster"]
+__all__ = ["cluster", "web_follows_its_migration"]
 
-SEEDS = int(os.environ.get("DEPLOYMENT_SEEDS", "6"))
+SEEDS = int(os.environ.get("DEPLOYMENT_SEEDS", "6" if IS_LONG_RUN else "1"))
+
+
+async def crash(cluster, index=0, repository="web"):
+    await cluster.exit(cluster.tasks(repository)[index], 1)
+    await asyncio.sleep(30)
+
+
+async def change_web(cluster, **fields):
+    web = cluster.api.services.get("s_web")
+    await cluster.api.services.update(web.id, web.version.index, replace(web.spec, **fields))
+    await asyncio.sleep(30)
+
+
+async def scale(cluster, count):
+    await change_web(cluster, mode=ServiceMode(replicated=ReplicatedService(replicas=count)))
+
+
+def secrets_in_use(cluster, repository="web"):
+    processes = map(cluster.process_of, cluster.tasks(repository))
+    return [process.path("/run/secrets/key").read_bytes() for process in processes]
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
@@ -66,15 +91,14 @@ async def test_the_outcome_is_true_whatever_fails_and_whoever_leads(cluster, see
     assert (await cluster.deploy(stack(1))).state == "succeeded"
     for version in range(2, 15):
         broken, goes_back = rng.choice(["", "", "migrate", "web"]), rng.random() < 0.4
-        cluster.agents.fails[f"{broken}:{version}"] = TaskState.FAILED
-        cluster.agents.works_s = rng.choice([0.01, 1, 40])
+        cluster.programs[f"{broken}:{version}"] = CRASHES
+        cluster.job_s = rng.choice([0.01, 1, 40])
         db += rng.random() < 0.3
-        runs = len(cluster.runs)
+        runs = len(migrations(cluster))
         begun = await cluster.start(stack(version, db), rollback_on_failure=goes_back)
         for _ in range(rng.randrange(3)):
             await asyncio.sleep(rng.random() * 4)
-            await cluster.leader.kill()
-            cluster.leader.start()
+            await cluster.change_leader()
         ended = await cluster.ended(begun.number)
         assert ended.state == ("failed" if broken else "succeeded"), ended.error
         good = good if broken else version
@@ -84,7 +108,7 @@ async def test_the_outcome_is_true_whatever_fails_and_whoever_leads(cluster, see
             assert goes_back or image_of(failed) == f"{broken}:{version}"
             assert bool(ended.rolled_back_by) is goes_back
             assert cluster.problems() == [f"deployment {ended.number} has failed"] * (not goes_back)
-        await cluster.crash(rng.randrange(2))
+        await crash(cluster, rng.randrange(2))
         assert cluster.serving() == [f"web:{good}"] * 2
         if broken and not goes_back and rng.random() < 0.5:
             assert (await cluster.roll_back()).state == "succeeded"
@@ -92,36 +116,36 @@ async def test_the_outcome_is_true_whatever_fails_and_whoever_leads(cluster, see
             assert cluster.problems() == []
             [key] = cluster.store.view().find(Secret, name="s_key")
             assert key.spec.data == f"key {good}".encode()
-        assert len(cluster.runs) == runs + 1
+        assert len(migrations(cluster)) == runs + 1
         assert cluster.store.view().count(Deployment) <= history.KEPT + 1
 
 
 async def test_after_a_failed_migration_the_old_code_scales_restarts_and_stays(cluster):
     await cluster.deploy(stack(1))
-    cluster.agents.fails["migrate:2"] = TaskState.FAILED
+    cluster.programs["migrate:2"] = CRASHES
     await cluster.deploy(stack(2, web="app"))
     for count in (3, 0, 2):
-        await cluster.scale(count)
+        await scale(cluster, count)
         assert cluster.serving() == ["web:1"] * count
     before, template = cluster.tasks(), cluster.api.services.get("s_web").spec.task_template
-    await cluster.change_web(task_template=replace(template, force_update=1))
+    await change_web(cluster, task_template=replace(template, force_update=1))
     assert cluster.serving() == ["web:1"] * 2
     assert {task.id for task in before}.isdisjoint(task.id for task in cluster.tasks())
     before = cluster.tasks()
     await cluster.roll_back()
     assert cluster.tasks() == before
-    del cluster.agents.fails["migrate:2"]
+    del cluster.programs["migrate:2"]
     await cluster.deploy(stack(2, web="app"))
     assert (cluster.serving(), cluster.serving("app")) == ([], ["app:2"] * 2)
 
 
 async def test_the_same_file_repeats_only_a_failed_migration(cluster):
-    cluster.agents.fails["migrate:1"] = TaskState.FAILED
+    cluster.programs["migrate:1"] = CRASHES
     assert (await cluster.deploy(stack(1))).state == "failed"
-    cluster.agents.fails.clear()
+    cluster.programs.clear()
     for _ in range(2):
         ended = await cluster.deploy(stack(1))
-        assert (ended.number, ended.state, len(cluster.runs)) == (2, "succeeded", 2)
+        assert (ended.number, ended.state, len(migrations(cluster))) == (2, "succeeded", 2)
 
 
 @pytest.mark.parametrize(("before", "after"), [("a", ""), ("", "abcdef")])
@@ -135,7 +159,7 @@ async def test_a_repeated_command_that_adds_or_removes_secrets_joins_its_migrati
     await cluster.deploy(with_secrets(1, before))
     await cluster.start(with_secrets(2, after))
     ended = await cluster.deploy(with_secrets(2, after))
-    assert (ended.number, ended.state, len(cluster.runs)) == (2, "succeeded", 2)
+    assert (ended.number, ended.state, len(migrations(cluster))) == (2, "succeeded", 2)
 
 
 async def test_a_repeated_command_gives_its_login_to_the_running_deployment(cluster):
@@ -158,24 +182,23 @@ async def test_the_same_file_runs_a_job_that_the_failed_deployment_never_reached
         return replace(stack(1), services=(service("db", version), job))
 
     await cluster.deploy(with_job(1))
-    cluster.agents.fails["db:2"] = TaskState.FAILED
-    assert ((await cluster.deploy(with_job(2))).state, len(cluster.runs)) == ("failed", 1)
-    assert ((await cluster.deploy(with_job(2))).state, len(cluster.runs)) == ("failed", 1)
-    cluster.agents.fails.clear()
-    assert ((await cluster.deploy(with_job(2))).state, len(cluster.runs)) == ("succeeded", 2)
+    cluster.programs["db:2"] = CRASHES
+    assert ((await cluster.deploy(with_job(2))).state, len(migrations(cluster))) == ("failed", 1)
+    assert ((await cluster.deploy(with_job(2))).state, len(migrations(cluster))) == ("failed", 1)
+    cluster.programs.clear()
+    assert ((await cluster.deploy(with_job(2))).state, len(migrations(cluster))) == ("succeeded", 2)
 
 
 async def test_a_deployment_that_only_scales_restarts_what_has_failed_for_good(cluster):
     def alone(replicas):
         once = RestartPolicy(condition="none")
-        web = build.service("s_web", image="web:1", replicas=replicas, restart=once)
-        return StackSpec(name="s", services=(web.spec,))
+        app = build.service("s_app", image="app:1", replicas=replicas, restart=once)
+        return StackSpec(name="s", services=(app.spec,))
 
-    cluster.migrated.add("1")  # this stack has no migration
     await cluster.deploy(alone(1))
-    await cluster.crash()
+    await crash(cluster, repository="app")
     assert (await cluster.deploy(alone(2))).state == "succeeded"
-    assert cluster.serving() == ["web:1"] * 2
+    assert cluster.serving("app") == ["app:1"] * 2
 
 
 @pytest.mark.parametrize(("order", "replicas"), [("start-first", 2), ("stop-first", 1)])
@@ -184,22 +207,21 @@ async def test_a_rollback_gets_back_a_network_that_its_old_tasks_still_use(
 ):
     def on_network(version):
         network = build.network(f"s_net{version}", subnets=[f"10.{version}.0.0/24"]).spec
-        web = build.service(
-            "s_web",
-            image=f"web:{version}",
+        app = build.service(
+            "s_app",
+            image=f"app:{version}",
             replicas=replicas,
             networks=[network.name],
             update=UpdateConfig(order=order),
         )
-        return StackSpec(name="s", services=(web.spec,), networks=(network,))
+        return StackSpec(name="s", services=(app.spec,), networks=(network,))
 
-    cluster.migrated |= {"1", "2"}  # this stack has no migration
     await cluster.deploy(on_network(1))
-    cluster.agents.fails["web:2"] = TaskState.FAILED
+    cluster.programs["app:2"] = CRASHES
     assert (await cluster.deploy(on_network(2))).state == "failed"
     ended = await cluster.roll_back()
     assert (ended.state, ended.error) == ("succeeded", "")
-    assert cluster.serving() == ["web:1"] * replicas
+    assert cluster.serving("app") == ["app:1"] * replicas
 
 
 async def test_of_two_deployments_only_one_succeeds(cluster):
@@ -210,9 +232,9 @@ async def test_of_two_deployments_only_one_succeeds(cluster):
         await cluster.start(stack(3), after=1)
     assert (await cluster.deploy(stack(3), after=2)).state == "succeeded"
     assert (await cluster.ended(2)).state == "overtaken"
-    cluster.agents.works_s = 100
+    cluster.job_s = 100
     fourth = await cluster.start(stack(4))
-    await cluster.change_web(update_config=UpdateConfig(parallelism=2))
+    await change_web(cluster, update_config=UpdateConfig(parallelism=2))
     assert (await cluster.ended(fourth.number)).error == "service s_web was changed meanwhile"
 
 
@@ -222,9 +244,9 @@ async def test_rollbacks_go_further_back_and_the_history_shows_changes_by_hand(c
     assert [(await cluster.roll_back()).rollback_to for _ in range(2)] == [2, 1]
     with pytest.raises(Invalid, match="no earlier deployment that succeeded"):
         await cluster.roll_back()
-    assert (await cluster.deployments.history("s")).changes == ()
-    await cluster.scale(3)
-    [change] = (await cluster.deployments.history("s")).changes
+    assert (await cluster.api.deployments.history("s")).changes == ()
+    await scale(cluster, 3)
+    [change] = (await cluster.api.deployments.history("s")).changes
     assert (change.name, change.changed) == ("s_web", ("Replicas: 2 → 3",))
     await cluster.api.stacks.remove("s")
     await asyncio.sleep(200)
@@ -244,22 +266,22 @@ async def test_without_deployments_a_failed_migration_holds_only_the_new_spec(cl
     """That is how earlier clients deploy, and how `service update` works."""
 
     def with_job(version):
-        return cluster.deployments.prepare(DeploymentRequest(stack=stack(version))).spec
+        return cluster.api.deployments.prepare(DeploymentRequest(stack=stack(version))).spec
 
     for version in (1, 2, 3):
         await cluster.api.stacks.deploy(with_job(version))
-        cluster.agents.fails[f"migrate:{version + 1}"] = TaskState.FAILED
+        cluster.programs[f"migrate:{version + 1}"] = CRASHES
         await asyncio.sleep(60)
-        await cluster.crash()
+        await crash(cluster)
         assert cluster.serving() == ["web:1"] * 2
 
 
 async def test_the_first_deployment_of_an_existing_stack_can_be_rolled_back(cluster):
     await cluster.api.stacks.deploy(
-        cluster.deployments.prepare(DeploymentRequest(stack=stack(1))).spec
+        cluster.api.deployments.prepare(DeploymentRequest(stack=stack(1))).spec
     )
     await asyncio.sleep(60)
-    cluster.agents.fails["web:2"] = TaskState.FAILED
+    cluster.programs["web:2"] = CRASHES
     ended = await cluster.deploy(stack(2), rollback_on_failure=True)
     assert (ended.number, ended.state, ended.rolled_back_by) == (2, "failed", 3)
     assert cluster.serving() == ["web:1"] * 2
@@ -268,24 +290,24 @@ async def test_the_first_deployment_of_an_existing_stack_can_be_rolled_back(clus
 async def test_a_rollback_to_the_stack_as_found_does_not_run_its_migration(cluster):
     db, migrate, web = stack(1).services
     once = replace(migrate.task_template, restart_policy=RestartPolicy(condition="none"))
-    cluster.agents.fails["migrate:1"] = TaskState.COMPLETE
+    cluster.programs["migrate:1"] = Program(exits_after_s=0)
     services = db, replace(migrate, task_template=once), web
     await cluster.api.stacks.deploy(replace(stack(1), services=services))
     await asyncio.sleep(60)
-    assert ((await cluster.deploy(stack(2))).number, len(cluster.runs)) == (2, 2)
-    assert ((await cluster.roll_back()).state, len(cluster.runs)) == ("succeeded", 2)
+    assert ((await cluster.deploy(stack(2))).number, len(migrations(cluster))) == (2, 2)
+    assert ((await cluster.roll_back()).state, len(migrations(cluster))) == ("succeeded", 2)
     assert cluster.serving() == ["web:1"] * 2
 
 
 async def test_the_first_deployment_that_removes_a_secret_has_a_way_back(cluster):
     secrets = *stack(1).secrets, SecretSpec(name="s_old", data=b"x")
     await cluster.api.stacks.deploy(
-        cluster.deployments.prepare(
+        cluster.api.deployments.prepare(
             DeploymentRequest(stack=replace(stack(1), secrets=secrets))
         ).spec
     )
     await asyncio.sleep(60)
-    cluster.agents.fails["web:2"] = TaskState.FAILED
+    cluster.programs["web:2"] = CRASHES
     assert (await cluster.deploy(stack(2), rollback_on_failure=True)).rolled_back_by == 3
     assert [one.spec.data for one in cluster.store.view().find(Secret, name="s_old")] == [b"x"]
 
@@ -326,7 +348,7 @@ async def test_the_default_log_driver_of_the_cluster_does_not_lock_out_a_role(cl
             assert (await cluster.deploy(stack(version))).state == "succeeded"
     authorize_exec(cluster.store.view(), cluster.tasks()[0], ci)
     template = cluster.api.services.get("s_web").spec.task_template
-    await cluster.change_web(task_template=replace(template, log_driver=defaults.log_driver))
+    await change_web(cluster, task_template=replace(template, log_driver=defaults.log_driver))
     with pytest.raises(Forbidden, match="log driver syslog"):
         authorize_exec(cluster.store.view(), cluster.tasks()[0], ci)
 
@@ -337,20 +359,17 @@ async def test_the_history_shows_a_role_no_change_for_a_network_that_it_cannot_s
     template = replace(db.task_template, networks=(NetworkAttachmentConfig(target="front"),))
     await cluster.deploy(StackSpec(name="s", services=(replace(db, task_template=template),)))
     with acting_as(Caller(name="ann", via="access", role=AccessRole.VIEW, stacks=("s",))):
-        assert (await cluster.deployments.history("s")).changes == ()
+        assert (await cluster.api.deployments.history("s")).changes == ()
 
 
 async def test_a_failed_migration_leaves_no_way_around_it(cluster):
     await cluster.deploy(stack(1))
-    cluster.agents.fails["migrate:2"] = TaskState.FAILED
+    cluster.programs["migrate:2"] = CRASHES
     for _ in range(2):
         assert (await cluster.deploy(stack(2, web="app"))).state == "failed"
         assert cluster.serving() == ["web:1"] * 2
     with pytest.raises(Invalid, match="s_migrate has not succeeded in deployment 2"):
         await cluster.roll_back(2)
-    node = build.node("n1")
-    engine = replace(node.description.engine, engine_version=VERSION)
-    await cluster.put(replace(node, description=replace(node.description, engine=engine)))
     await cluster.store.update(
         lambda tx: store_one_off_job(tx, "r" * 25, "s", RunConfig(service="web"))
     )
@@ -366,36 +385,35 @@ async def test_after_a_failed_migration_tasks_get_a_new_secret_and_keep_their_co
     cluster, replicas
 ):
     await cluster.deploy(stack(1))
-    cluster.agents.fails["migrate:2"] = TaskState.FAILED
+    cluster.programs["migrate:2"] = CRASHES
     await cluster.deploy(stack(2))
     for data in (b"rotated", b"rotated again"):
-        await cluster.scale(replicas)
+        await scale(cluster, replicas)
         await cluster.api.secrets.rotate("s_key", SecretSpec(data=data))
         await asyncio.sleep(60)
-        await cluster.scale(2)
-        assert cluster.secrets_in_use() == [data] * 2
-        await cluster.crash()
-        assert cluster.secrets_in_use() == [data] * 2
+        await scale(cluster, 2)
+        assert secrets_in_use(cluster) == [data] * 2
+        await crash(cluster)
+        assert secrets_in_use(cluster) == [data] * 2
         assert cluster.serving() == ["web:1"] * 2
         assert cluster.problems() == ["deployment 2 has failed"]
-    assert len(cluster.runs) == 2
+    assert len(migrations(cluster)) == 2
 
 
 async def test_a_new_secret_does_not_hide_an_update_that_was_rolled_back(cluster):
     def alone(version):
-        web = replace(
-            service("web", version), update_config=UpdateConfig(failure_action="rollback")
+        app = replace(
+            service("app", version), update_config=UpdateConfig(failure_action="rollback")
         )
-        return replace(stack(version), services=(web,))
+        return replace(stack(version), services=(app,))
 
-    cluster.migrated |= {"1", "2"}  # this stack has no migration
     await cluster.deploy(alone(1))
-    cluster.agents.fails["web:2"] = TaskState.FAILED
+    cluster.programs["app:2"] = CRASHES
     await cluster.deploy(alone(2))
     await asyncio.sleep(60)
     await cluster.api.secrets.rotate("s_key", SecretSpec(data=b"rotated"))
     await asyncio.sleep(60)
-    assert cluster.secrets_in_use() == [b"rotated"]
+    assert secrets_in_use(cluster, "app") == [b"rotated"]
     assert cluster.problems() == ["deployment 2 has failed, and its services were rolled back"]
 
 
@@ -419,7 +437,8 @@ async def test_a_held_service_cannot_reach_the_network_of_another_stack(cluster)
 async def test_a_role_goes_back_to_an_image_that_another_stack_has_built_too(cluster):
     def built(name, digit):
         image = f"shoal.invalid/{name}_app@sha256:{digit * 64}"
-        return StackSpec(name=name, services=(build.service(f"{name}_app", image=image).spec,))
+        app = build.service(f"{name}_app", image=image, replicas=0)  # No node has this image.
+        return StackSpec(name=name, services=(app.spec,))
 
     await cluster.api.stacks.deploy(built("other", "a"))
     for digit in "ab":
@@ -442,19 +461,21 @@ def everywhere(**more):
 
 
 async def test_a_deployment_fails_if_a_global_service_has_lost_its_only_node(cluster):
-    spec = everywhere(constraints=["node.hostname==n1"])
+    await cluster.add_workers("w1")
+    spec = everywhere(constraints=["node.hostname==w1"])
     await cluster.deploy(spec)
-    await cluster.put(build.node("n1", availability=Availability.DRAIN))
+    await cluster.update_node("w1", availability=Availability.DRAIN)
     await asyncio.sleep(30)
     assert (await cluster.deploy(spec)).state == "failed"
 
 
 async def test_a_completed_task_on_a_drained_node_does_not_hold_up_a_deployment(cluster):
+    await cluster.add_workers("w1")
     spec = everywhere(restart=RestartPolicy(condition="none"))
     await cluster.deploy(spec)
     for task in cluster.tasks("agent"):
-        await cluster.put(replace(task, status=replace(task.status, state=TaskState.COMPLETE)))
-    await cluster.put(build.node("n1", availability=Availability.DRAIN))
+        await cluster.exit(task, 0)
+    await cluster.update_node("w1", availability=Availability.DRAIN)
     await asyncio.sleep(30)
     assert (await cluster.deploy(spec)).state == "succeeded"
 
@@ -471,33 +492,34 @@ def one_per_node(version, replicas=3, order="stop-first", grace="10s"):
     return StackSpec(name="s", services=(replace(api, task_template=template), *others))
 
 
-async def use_scheduler(cluster):
-    await cluster.leader.kill()
-    cluster.agents.full = True
-    loops = [
-        Allocator(),
-        Scheduler(stacks=ComposeRules()),
-        Deployer(cluster.deployments, NoRoutes()),
-    ]
-    cluster.leader = Leader(cluster.store, IdGenerator(random.Random(3)), lambda: loops)
-    cluster.leader.start()
-
-
 async def take_away(cluster, how):
-    node = cluster.store.view().get(Node, cluster.tasks("api")[0].node_id)
-    status = replace(node.status, state=NodeState.DOWN, down_since=LoopClock().now())
-    spec = replace(node.spec, availability=Availability.DRAIN)
-    await cluster.put(replace(node, status=status) if how == "down" else replace(node, spec=spec))
-    return node.id
+    """Return the name of a worker that had a task of `api`."""
+    name = max(process.machine.name for process in cluster.simulation.running("s_api"))
+    if how == "down":
+        await cluster.lose_node(name)
+    else:
+        await cluster.update_node(name, availability=Availability.DRAIN)
+    return name
 
 
-@pytest.mark.parametrize("after_s", [-60, 0, 0.3, 6])
-@pytest.mark.parametrize(("how", "grace"), [("drained", "10s"), ("down", "10s"), ("down", "1h")])
-@pytest.mark.parametrize(("replicas", "order"), [(3, "stop-first"), (2, "start-first")])
-async def test_a_node_that_is_away_holds_up_no_deployment(
-    cluster, after_s, how, grace, replicas, order
-):
-    await use_scheduler(cluster)
+ABSENCES = list(
+    itertools.product(
+        [-60, 0, 0.3, 6],
+        [("drained", "10s"), ("down", "10s"), ("down", "1h")],
+        [(3, "stop-first"), (2, "start-first")],
+    )
+)
+
+
+# Every seventh combination is enough to have each value once.
+@pytest.mark.parametrize(
+    ("after_s", "absence", "update"), ABSENCES if IS_LONG_RUN else ABSENCES[1::7], ids=str
+)
+async def test_a_node_that_is_away_holds_up_no_deployment(cluster, after_s, absence, update):
+    how, grace = absence
+    replicas, order = update
+    cluster.server = Program(stop_s=0.4)
+    await cluster.add_workers("w1", "w2")
     await cluster.deploy(one_per_node(1, replicas, order, grace))
     if after_s <= 0:
         away = await take_away(cluster, how)
@@ -509,7 +531,7 @@ async def test_a_node_that_is_away_holds_up_no_deployment(
 
     def images():
         tasks = running(cluster.store.view().find(Task))
-        return {image_of(task) for task in tasks if task.node_id != away}
+        return {image_of(task) for task in tasks if task.node_id != cluster.node(away).id}
 
     assert (await cluster.ended(2)).error == ""
     assert images() == {"api:2", "agent:2", "front:2"}
@@ -518,14 +540,24 @@ async def test_a_node_that_is_away_holds_up_no_deployment(
     assert (await cluster.roll_back()).error == ""
     assert images() == {"api:1", "agent:1", "front:1"}
     await cluster.deploy(one_per_node(3, replicas, order, grace))
-    await cluster.put(build.node(away))
+    await cluster.reconnect_node(away)
+    await cluster.update_node(away, availability=Availability.ACTIVE)
     await asyncio.sleep(60)
     assert cluster.serving("api") == ["api:3"] * replicas
     assert cluster.serving("agent") == ["agent:3"] * 3
 
 
+@pytest.mark.xfail(raises=TimeoutError, reason="the second slot's old task is never told to stop")
+async def test_start_first_makes_room_in_each_slot_if_tasks_stop_at_once(cluster):
+    await cluster.add_workers("w1", "w2")
+    await cluster.deploy(one_per_node(1, 2, "start-first"))
+    await take_away(cluster, "drained")
+    await asyncio.sleep(60)
+    assert (await cluster.deploy(one_per_node(2, 2, "start-first"))).state == "succeeded"
+
+
 async def test_an_absent_node_does_not_excuse_replicas_that_would_never_fit(cluster):
-    await use_scheduler(cluster)
+    await cluster.add_workers("w1", "w2")
     await cluster.deploy(one_per_node(1))
     await take_away(cluster, "drained")
     assert (await cluster.deploy(one_per_node(1, replicas=4))).state == "failed"
@@ -537,7 +569,7 @@ async def test_a_replica_without_room_beside_its_files_fails_the_deployment(clus
         web = build.service("s_web", container_spec=container, replicas=replicas, cpus=3)
         return StackSpec(name="s", services=(web.spec,))
 
-    await use_scheduler(cluster)
+    await cluster.add_workers("w1")
     assert (await cluster.deploy(release(1))).state == "succeeded"
     ended = await cluster.deploy(release(2))
     assert (ended.state, len(cluster.tasks("app"))) == ("failed", 1)
@@ -556,10 +588,16 @@ async def test_the_absent_home_of_an_unchanged_service(cluster, how, condition):
         return StackSpec(name="s", services=(api.spec, front.spec))
 
     def images():
-        return [image_of(task) for task in running(cluster.tasks("front")) if task.node_id != home]
+        return [
+            image_of(task)
+            for task in cluster.tasks("front")
+            if task.node_id != cluster.node(home).id
+        ]
 
-    await use_scheduler(cluster)
+    await cluster.add_workers("w1")
+    await cluster.update_node("m1", availability=Availability.PAUSE)
     await cluster.deploy(release(1))
+    await cluster.update_node("m1", availability=Availability.ACTIVE)
     home = await take_away(cluster, how)
     await asyncio.sleep(30)
     cause = f"s_api is down: its volume is on node {home}, which is {how}"
@@ -584,9 +622,8 @@ async def test_the_absent_home_of_an_unchanged_service(cluster, how, condition):
     ],
 )
 async def test_a_route_or_port_80_changes_hands_after_the_migration(cluster, before, after):
-    await cluster.put(replace(cluster.store.view().find(type(build.cluster()))[0], release=VERSION))
     assert (await cluster.deploy(site(1, **before))).error == ""
-    cluster.agents.fails["migrate:2"] = TaskState.FAILED
+    cluster.programs["migrate:2"] = CRASHES
     assert "s_migrate" in (await cluster.deploy(site(2, **after))).error
     [owner] = before
     assert set(cluster.serving(owner)) == {f"{owner}:1"}
@@ -605,7 +642,7 @@ async def test_a_deployment_fails_if_its_migration_reaches_the_time_limit(cluste
         update_config=None,
     )
     await cluster.deploy(stack(1))
-    cluster.agents.works_s = 1000
+    cluster.job_s = 1000
     ended = await cluster.deploy(replace(stack(2), services=(db, migrate, web)))
     assert ended.state == "failed"
     assert "has reached its time limit of 1m" in ended.error
@@ -657,11 +694,11 @@ async def test_a_new_service_with_the_image_of_a_failed_migration_waits_for_its_
     worker = replace(service("migrate", 2), name="s_worker")
     with_worker = replace(stack(2), services=(*stack(2).services, worker))
     await cluster.deploy(stack(1))
-    cluster.agents.fails["migrate:2"] = TaskState.FAILED
+    cluster.programs["migrate:2"] = CRASHES
     for _ in range(2):
         assert (await cluster.deploy(with_worker)).state == "failed"
         assert not cluster.store.view().has(Service, name="s_worker")
-    cluster.agents.fails.clear()
+    cluster.programs.clear()
     assert (await cluster.deploy(with_worker)).state == "succeeded"
 
 
@@ -672,14 +709,12 @@ async def test_a_failed_deployment_leaves_nothing_that_starts_later(cluster, blo
         template = replace(spec.task_template, placement=placement)
         return replace(spec, task_template=template) if spec.name == blocked else spec
 
-    await use_scheduler(cluster)
     await cluster.deploy(stack(1))
     second = replace(stack(2), services=tuple(map(restrict, stack(2).services)))
     assert (await cluster.deploy(second)).state == "failed"
-    node = cluster.store.view().get(Node, "n1")
-    await cluster.put(replace(node, spec=replace(node.spec, labels={"disk": "ssd"})))
+    await cluster.update_node("m1", labels={"disk": "ssd"})
     await asyncio.sleep(60)
     assert cluster.serving() == ["web:1"] * 2
-    assert ("2" in cluster.migrated) == (blocked == "s_web")
+    assert (migrations(cluster)[-1].image == "migrate:2") == (blocked == "s_web")
     assert (await cluster.deploy(second)).state == "succeeded"
     assert cluster.serving() == ["web:2"] * 2

@@ -10,15 +10,22 @@ from common.model.extension_labels import REPLICATED
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service, UpdateConfig
 from common.model.stack import StackSpec
-from common.model.task import Task, TaskState
+from common.model.task import ContainerSpec, Task, TaskState
 from common.reason_codes import NO_CAUSE, Reason
 from manager.queries.group_majority import GroupState
-from tests.sim.deployment_cluster import cluster
 from tests.support import build
+from tests.support.cluster.registry import Program
+from tests.support.deployment_driver import (
+    CRASHES,
+    FOREVER,
+    IS_LONG_RUN,
+    PATIENT_CHECK,
+    cluster,
+)
 from tests.support.fakes.fake_agents import image_of, running
 
 __all__ = ["cluster"]
-NODES = ("n1", "n2", "n3")
+NODES = ("w1", "w2", "w3")
 SHAPES = ((3,), (1, 1, 1), (2, 1), (5,), (2, 2, 1), (2,), (1,))  # the replicas of each service
 
 
@@ -27,7 +34,8 @@ def member_service(index, replicas, version=0, parallelism=1, label="db"):
     spec = build.service(
         f"s_db{index}", replicas=replicas, labels={REPLICATED: label}, update=update
     ).spec
-    template = build.task_spec(f"db:{version}", constraints=["node.labels.off!=yes"])
+    container = ContainerSpec(image=f"db:{version}", healthcheck=PATIENT_CHECK)
+    template = build.task_spec(container_spec=container, constraints=["node.labels.off!=yes"])
     return replace(spec, task_template=template, rollback_config=update)
 
 
@@ -42,17 +50,16 @@ def serving(cluster):
     return [task for task in tasks if view.get(Node, task.node_id).status.state is NodeState.READY]
 
 
-async def change_node(cluster, name, state=NodeState.READY, **spec):
-    node = cluster.store.view().get(Node, name)
-    status = replace(node.status, state=state)
-    await cluster.put(replace(node, spec=replace(node.spec, **spec), status=status))
+async def change_node(cluster, name, **spec):
+    await cluster.reconnect_node(name)
+    await cluster.update_node(name, **spec)
 
 
 class Referee:
     """Replays the store's events, and notes each stop of a member that the group needed."""
 
     def __init__(self, cluster, size):
-        self.store, self.size = cluster.store, size
+        self.size = size
         self.tasks = {task.id: task for task in cluster.store.view().find(Task)}
         self.down, self.faults, self.stops = set(), [], 0
 
@@ -63,19 +70,28 @@ class Referee:
         is_told = task.status.state is TaskState.RUNNING and not task.desired_state.to_run
         return is_told and task.node_id not in self.down
 
-    async def run(self):
-        async for event in self.store.events():
-            match event.object:
-                case Node() as node if node.status.state is NodeState.DOWN:
-                    self.down.add(node.id)
-                case Node() as node:
-                    self.down.discard(node.id)
-                case Task() as task:
-                    old = self.tasks.pop(task.id, None)
-                    if old is not None and self.serves(old) and self.is_stopping(task):
-                        self.judge(task)
-                    if event.action != "remove":
-                        self.tasks[task.id] = task
+    async def follow(self, store):
+        """A new leader may have written before its store can be watched, so catch up first."""
+        view = store.view()
+        self.tasks = {id: task for id, task in self.tasks.items() if view.get(Task, id)}
+        for stored in (*view.all(Node), *sorted(view.all(Task), key=self.is_stopping)):
+            self.note(stored)
+        async for event in store.events():
+            self.note(event.object)
+            if event.action == "remove":
+                self.tasks.pop(event.object.id, None)
+
+    def note(self, stored):
+        match stored:
+            case Node() as node if node.status.state is NodeState.DOWN:
+                self.down.add(node.id)
+            case Node() as node:
+                self.down.discard(node.id)
+            case Task() as task:
+                old = self.tasks.pop(task.id, None)
+                if old is not None and self.serves(old) and self.is_stopping(task):
+                    self.judge(task)
+                self.tasks[task.id] = task
 
     def judge(self, stopped):
         self.stops += 1
@@ -100,7 +116,7 @@ async def act(cluster, rng, shape, version):
     ):
         case "update" | "bad" as kind:
             if kind == "bad":
-                cluster.agents.fails[f"db:{version}"] = TaskState.FAILED
+                cluster.programs[f"db:{version}"] = CRASHES
             for spec in stack(shape, version, rng.choice([0, 1, 2])).services:
                 action = rng.choice(["pause", "rollback", "continue"])
                 config = replace(spec.update_config, failure_action=action)
@@ -112,39 +128,44 @@ async def act(cluster, rng, shape, version):
         case "heal":
             await change_node(cluster, node, availability=Availability.ACTIVE, labels={})
         case "down":
-            await change_node(cluster, node, NodeState.DOWN)
+            await cluster.lose_node(node)
         case "crash":
-            for task in serving(cluster)[:1]:
-                await cluster.put(
-                    replace(task, status=replace(task.status, state=TaskState.FAILED))
-                )
+            for process in cluster.simulation.running():
+                if process.is_up and process.machine.is_reachable:
+                    process.exit(1)
+                    break
         case "lead":
-            await cluster.leader.kill()
-            cluster.leader.start()
+            await cluster.change_leader()
 
 
 async def play(cluster, seed):
     rng, shape = random.Random(seed), SHAPES[seed % len(SHAPES)]
+    await cluster.add_workers(*NODES)
+    await cluster.update_node("m1", availability=Availability.DRAIN)
     await cluster.deploy(stack(shape))
-    cluster.agents.starts_s = rng.choice([0.1, 3, 8])
+    cluster.server = Program(boot_s=rng.choice([0.1, 3, 8]))
     referee = Referee(cluster, sum(shape))
-    watching = asyncio.create_task(referee.run())  # noqa: TID251
-    await asyncio.sleep(1)
-    for version in range(1, 13):
-        await act(cluster, rng, shape, version)
-        await asyncio.sleep(rng.choice([0, 0.2, 2, 15]))
-    for name in NODES:
-        await change_node(cluster, name, availability=Availability.ACTIVE, labels={})
-    for spec in stack(shape, 99).services:
-        await set_spec(cluster, spec)
-    await asyncio.sleep(200)
-    watching.cancel()
-    await asyncio.gather(watching, return_exceptions=True)
+    async with asyncio.TaskGroup() as group:
+        watching = group.create_task(referee.follow(cluster.store))
+        await asyncio.sleep(1)
+        for version in range(1, 13):
+            store = cluster.store
+            await act(cluster, rng, shape, version)
+            if cluster.store is not store:
+                watching.cancel()
+                watching = group.create_task(referee.follow(cluster.store))
+            await asyncio.sleep(rng.choice([0, 0.2, 2, 15]))
+        for name in NODES:
+            await change_node(cluster, name, availability=Availability.ACTIVE, labels={})
+        for spec in stack(shape, 99).services:
+            await set_spec(cluster, spec)
+        assert await cluster.simulation.settle(quiet_s=15, deadline_s=200)
+        watching.cancel()
     assert [image_of(task) for task in serving(cluster)] == ["db:99"] * sum(shape)
     return referee
 
 
-@pytest.mark.parametrize("seed", [*range(7), 22, 54, 235])
+@pytest.mark.parametrize("seed", [*range(7), 22, 54, 235] if IS_LONG_RUN else [1, 54])
 async def test_planned_stops_keep_a_majority_and_a_good_spec_always_arrives(cluster, seed):
     assert (await play(cluster, seed)).faults == []
 
@@ -156,7 +177,7 @@ async def test_the_referee_notices_a_missing_rule(cluster, monkeypatch):
 
 async def test_a_deployment_of_three_slow_members_takes_turns_and_succeeds(cluster):
     await cluster.deploy(stack((1, 1, 1)))
-    cluster.agents.starts_s = 80
+    cluster.server = Program(boot_s=80)
     await cluster.start(stack((1, 1, 1), 1))
     await asyncio.sleep(70)
     assert len(serving(cluster)) == 2
@@ -167,9 +188,9 @@ async def test_a_deployment_of_three_slow_members_takes_turns_and_succeeds(clust
 
 async def test_without_a_majority_all_members_that_are_down_get_the_cure_at_once(cluster):
     await cluster.deploy(stack((3,)))
-    cluster.agents.starts_s = 10**6
+    cluster.server = Program(boot_s=FOREVER)
     for task in serving(cluster)[:2]:
-        await cluster.put(replace(task, status=replace(task.status, state=TaskState.FAILED)))
+        await cluster.exit(task, 1)
     await asyncio.sleep(30)
     await set_spec(cluster, member_service(0, 3, 1))
     await asyncio.sleep(30)

@@ -3,29 +3,32 @@
 import asyncio
 
 import pytest
-from msgspec.structs import replace
 
 from common.errors import Conflict
-from common.health.health_rules import AWAITED, COMPOSE, WORKER
+from common.health.health_rules import AWAITED, COMPOSE, STATEFUL_GRACE, WORKER
 from common.model.deployment import DeploymentRequest, RollbackRequest
 from common.model.extension_labels import DEPENDS_ON, STACK, STATEFUL
 from common.model.mounts import Mount
 from common.model.service import UpdateConfig
 from common.model.stack import StackSpec
 from common.model.task import (
+    SECOND,
     ContainerSpec,
-    ContainerStatus,
     HealthConfig,
     PortConfig,
     Task,
     TaskState,
 )
-from common.reason_codes import Cause, Reason
+from common.reason_codes import Reason
 from manager.deployments.health_rule import choose_health_rule
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.service_problems import service_problems
-from tests.sim.deployment_cluster import cluster
 from tests.support import build
+from tests.support.cluster.registry import Program
+from tests.support.deployment_driver import (
+    FOREVER,
+    cluster,
+)
 from tests.support.fakes.memory_proposer import LoopClock
 
 __all__ = ["cluster"]
@@ -48,21 +51,36 @@ def wanted_task(cluster):
     return task
 
 
-async def report(cluster, state, reason, err=""):
-    task = wanted_task(cluster)
-    status = replace(task.status.with_cause(Cause(reason, err)), state=state)
-    await cluster.put(replace(task, status=status))
-    return task.id
+def push_checked(cluster, image, start_period_s=0):
+    check = {
+        "Test": ["CMD", "check"],
+        "Interval": 20 * SECOND,
+        "StartInterval": 20 * SECOND,
+        "Retries": 1,
+        "StartPeriod": start_period_s * SECOND,
+    }
+    cluster.simulation.registry.push(image, Healthcheck=check)
+
+
+async def set_health(cluster, *, is_healthy):
+    """Let the task's checks pass or fail, and wait for its node's report. Return its id."""
+    cluster.process_of(wanted_task(cluster)).program = Program(is_healthy=is_healthy)
+    reason = Reason.HEALTHY if is_healthy else Reason.FAILING_CHECK
+    await cluster.simulation.until(lambda: wanted_task(cluster).status.reason is reason)
+    return wanted_task(cluster).id
 
 
 async def start_slowly(cluster, spec, reason, **options):
     """Deploy version 1, and then `spec`, whose task does not get healthy. Return its id."""
     await cluster.deploy(stack(1))
-    cluster.agents.starts_s = 10**6
+    push_checked(cluster, "db:2", FOREVER if reason is Reason.AWAITING_HEALTH else 0)
+    cluster.programs["db:2"] = Program(is_healthy=False)
     await cluster.start(spec, **options)
-    await asyncio.sleep(10)
-    err = "not healthy yet" if reason is Reason.NEVER_HEALTHY else ""
-    return await report(cluster, TaskState.STARTING, reason, err)
+    async with asyncio.timeout(300):
+        async for event in cluster.store.events():
+            if isinstance(event.object, Task) and event.object.status.reason is reason:
+                break
+    return event.object.id
 
 
 def problems(cluster):
@@ -80,11 +98,11 @@ async def test_the_deployment_fails_but_the_task_goes_on(cluster, is_stateful):
     assert (ended.state, ended.rolled_back_by) == ("failed", 0)
     assert "start_period" in ended.error
     assert ("not rolled back: that would stop s_db" in ended.error) == is_stateful
-    await asyncio.sleep(3600)
+    await asyncio.sleep(1.5 * STATEFUL_GRACE.seconds)
     assert (await cluster.deploy(spec)).state == "failed"
     [problem] = problems(cluster)
     assert "healthcheck: {disable: true}" in str(problem.remedy)
-    assert await report(cluster, TaskState.RUNNING, Reason.HEALTHY) == task_id
+    assert await set_health(cluster, is_healthy=True) == task_id
     await asyncio.sleep(60)
     assert problems(cluster) == []
     assert (await cluster.deploy(spec)).state == "succeeded"
@@ -96,7 +114,6 @@ async def test_an_app_with_a_volume_is_rolled_back_on_request(cluster, failure_a
     spec = stack(2, "off", failure_action)
     by_flag = failure_action == "pause"
     await start_slowly(cluster, spec, Reason.NEVER_HEALTHY, rollback_on_failure=by_flag)
-    cluster.agents.starts_s = 0.1
     assert (await cluster.ended(2)).state == "failed"
     await asyncio.sleep(60)
     task = wanted_task(cluster)
@@ -106,7 +123,7 @@ async def test_an_app_with_a_volume_is_rolled_back_on_request(cluster, failure_a
 async def test_an_update_waits_out_a_long_start_period(cluster):
     task_id = await start_slowly(cluster, stack(2), Reason.AWAITING_HEALTH)
     await asyncio.sleep(1200)
-    assert await report(cluster, TaskState.RUNNING, Reason.HEALTHY) == task_id
+    assert await set_health(cluster, is_healthy=True) == task_id
     assert (await cluster.ended(2)).state == "succeeded"
 
 
@@ -118,11 +135,11 @@ async def test_a_change_of_a_stateful_service_that_is_starting_needs_a_yes(clust
     with pytest.raises(Conflict, match="s_db has not been healthy yet"):
         await cluster.roll_back()
     with pytest.raises(Conflict, match="s_db has not been healthy yet"):
-        await cluster.deployments.deploy_at_once(stack(3), prune=True)
+        await cluster.api.deployments.deploy_at_once(stack(3), prune=True)
     with pytest.raises(Conflict, match="s_db has not been healthy yet"):
         await cluster.start(stack(2, replicas=0))
     assert wanted_task(cluster).id == task_id
-    deployments = cluster.deployments
+    deployments = cluster.api.deployments
     proposal = deployments.prepare(DeploymentRequest(stack=stack(3)))
     rollback = await deployments.prepare_rollback("s", RollbackRequest())
     [loss] = deployments.list_losses(proposal)
@@ -135,31 +152,30 @@ async def test_a_change_of_a_stateful_service_that_is_starting_needs_a_yes(clust
         lambda tx: planned.extend(deployments.dry_run(tx, rollback).losses)
     )
     assert planned == [loss, loss]
-    cluster.agents.starts_s = 0.1
     assert (await cluster.deploy(stack(3), accepted_losses=(loss.id,))).state == "succeeded"
 
 
 async def test_a_broken_app_with_a_volume_is_corrected_without_a_question(cluster):
     await start_slowly(cluster, stack(2, "off", "pause"), Reason.NEVER_HEALTHY)
-    cluster.agents.starts_s = 0.1
     assert (await cluster.deploy(stack(3, "off"))).state == "succeeded"
 
 
 async def test_the_service_learns_the_data_directory_of_its_image(cluster):
+    cluster.simulation.registry.push("db:1", Env=["PGDATA=/data", "PG_MAJOR=17"])
     await cluster.deploy(stack(1))
-    task = wanted_task(cluster)
-    reported = {"container_status": ContainerStatus(), "image_env": ("PGDATA=/data", "PG_MAJOR=17")}
-    await cluster.put(replace(task, status=replace(task.status, **reported)))
     await asyncio.sleep(5)
     assert cluster.api.services.get("s_db").image_env == ("PGDATA=/data",)
-    assert wanted_task(cluster).id == task.id
+    assert [process.task_id for process in cluster.simulation.started] == [wanted_task(cluster).id]
 
 
 async def test_why_reports_a_stateful_task_that_is_no_longer_healthy(cluster):
+    push_checked(cluster, "db:1")
     await cluster.deploy(stack(1))
-    await report(cluster, TaskState.RUNNING, Reason.FAILING_CHECK, "unhealthy: refused")
+    await set_health(cluster, is_healthy=False)
     [problem] = problems(cluster)
-    assert (problem.text, problem.reasons) == ("1 task unhealthy", ("unhealthy: refused",))
+    reported = wanted_task(cluster).status.err
+    assert "unhealthy" in reported
+    assert (problem.text, problem.reasons) == ("1 task unhealthy", (reported,))
 
 
 async def test_only_a_service_that_nothing_shows_to_be_a_server_is_a_worker(cluster):
@@ -173,19 +189,21 @@ async def test_only_a_service_that_nothing_shows_to_be_a_server_is_a_worker(clus
         return choose_health_rule(view, task)
 
     services = (
-        service("worker", {DEPENDS_ON: "awaited:healthy"}),
+        service("worker", {DEPENDS_ON: "awaited:healthy"}, image="worker:1"),
         service("awaited"),
         service("plain", args=()),
         service("published", ports=[PortConfig(target_port=80)]),
         service("checked", healthcheck=HealthConfig(retries=2)),
         service("stateful", {STATEFUL: "on"}),
     )
+    push_checked(cluster, "worker:1")
+    cluster.programs["worker:1"] = Program(is_healthy=False)
     await cluster.deploy(StackSpec(name="s", services=services))
     await cluster.api.services.create(service("docker", {STACK: "s"}))
     await asyncio.sleep(5)
     assert (rule("worker"), rule("awaited"), rule("docker")) == (WORKER, AWAITED, "")
     for name in ("plain", "published", "checked", "stateful"):
         assert rule(name) == COMPOSE, name
-    [task] = cluster.store.view().find(Task, service_id=cluster.api.services.get("s_worker").id)
-    await cluster.put(replace(task, status=task.status.with_cause(Cause(Reason.HEALTHY))))
+    cluster.process_of(*cluster.tasks("worker")).program = Program()
+    await asyncio.sleep(60)
     assert rule("worker") == COMPOSE  # its successor has to pass the check, too

@@ -1,21 +1,16 @@
-"""Asks the judge as service commands and moves do, with the real API and orchestrator."""
+"""Asks the judge as service commands and moves do, in the simulated cluster."""
 
 import asyncio
-import random
 from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
-from common.ids import IdGenerator
-from common.model.node import Availability, Node, NodeState
+from common.model.node import Availability
 from common.model.service import GlobalJob, ServiceMode, UpdateConfig, UpdateStatus
-from common.model.task import PortConfig, RestartPolicy, Task, TaskState, TaskStatus
+from common.model.task import ContainerSpec, PortConfig, RestartPolicy, Task
 from common.readiness_verdict import Verdict, VerdictState
-from common.reason_codes import Reason
-from manager.allocator.allocator import Allocator
 from manager.deployments.compose_rules import ComposeRules
-from manager.dispatcher import status_updates
 from manager.dispatcher.assignments.endpoint_entries import is_serving
 from manager.orchestrator import job_time_limit
 from manager.scheduler.scheduler import Scheduler
@@ -25,26 +20,28 @@ from manager.verdicts.rollout_reports import stream_reports
 from manager.volume_operations.prepared_change import Progress
 from manager.volume_operations.service_startup import StartupMonitor
 from tests.support import build
-from tests.support.fakes.fake_agents import FakeAgents, Leader, image_of, running
-from tests.support.fakes.memory_proposer import LoopClock, memory_store
-from tests.unit.manager.api.conftest import World
+from tests.support.cluster.cluster import simulated_cluster
+from tests.support.cluster.registry import Program
+from tests.support.deployment_driver import CRASHES, PATIENT_CHECK, DeploymentDriver
+from tests.support.fakes.fake_agents import running
+from tests.support.fakes.memory_proposer import LoopClock
+from worker.agent.executor import EngineExecutor
 
 PORT = PortConfig(target_port=80, published_port=8080, publish_mode="host")
 ON_FAILURE = RestartPolicy(condition="on-failure")
 JOB = replace(build.service().spec, mode=ServiceMode(global_job=GlobalJob()))
+ROUTED = {"shoal.route": "shop.test:80"}
+CHECKED = ContainerSpec(image="checked", healthcheck=PATIENT_CHECK)
+STALE_STATUS = pytest.mark.xfail(
+    raises=AssertionError, reason="a status from before its node's reboot counts as healthy"
+)
+RESTARTS = ["crash without a leader", pytest.param("reboot", marks=STALE_STATUS)]
 
 
-class Cluster(World):
-    def __init__(self):
-        super().__init__(memory_store())
-        self.agents = FakeAgents(self.store)
-        self.agents.full = True
-        self.agents.fails = {
-            "crash": TaskState.FAILED,
-            "missing": TaskState.REJECTED,
-            "exit": TaskState.COMPLETE,
-        }
-        self.services, self.lifetime_s = self.api.services, None
+class ServiceDriver(DeploymentDriver):
+    @property
+    def services(self):
+        return self.api.services
 
     async def create(self, name="web", **spec):
         await self.services.create(build.service(name, **spec).spec)
@@ -55,23 +52,25 @@ class Cluster(World):
 
     async def verdict(self, names=("web",), routes=None, **flags):
         services = [self.services.get(name) for name in names]
+        routes = routes or self.simulation.manager.leader_components.routes
         async with asyncio.timeout(120):
             return [
                 one
                 async for one in stream_reports(self.store, LoopClock(), routes, services, **flags)
             ][-1]
 
-    async def report(self, state, **more):
-        for task in running(self.store.view().find(Task)):
-            status = TaskStatus(state=state, timestamp=LoopClock().now(), **more)
-            news = {task.id: status}, {task.id: task.node_id}
-            await self.store.update(lambda tx, news=news: status_updates.store_statuses(tx, *news))
-
-    async def crash_tasks(self):
-        while True:
-            await asyncio.sleep(self.lifetime_s or 1)
-            if self.lifetime_s:
-                await self.report(TaskState.FAILED, err="exit 1")
+    async def restart_on_node(self, cause):
+        """Let the only task's node start it again, with a program that is not healthy yet."""
+        [process] = self.simulation.running()
+        self.programs[process.image] = Program(is_healthy=False)
+        if cause == "reboot":
+            process.machine.power_off()
+            await process.machine.start()
+        else:
+            process.exit_after(5, 1)
+            await self.change_leader(pause_s=30)
+        await asyncio.sleep(15)
+        assert [each.task_id for each in self.simulation.running()] == [process.task_id]
 
     def state(self):
         return progress.evaluate_service(
@@ -81,21 +80,11 @@ class Cluster(World):
 
 @pytest.fixture
 async def cluster():
-    found = Cluster()
-    await found.put(build.cluster(), build.node("n1"), build.node("n2"))
-    leader = Leader(
-        found.store,
-        IdGenerator(random.Random(2)),
-        lambda: [Allocator(), Scheduler(stacks=ComposeRules())],
-    )
-    leader.start()
-    async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(found.agents.run()), group.create_task(found.crash_tasks())]
-        yield found
-        for task in tasks:
-            task.cancel()
-    await leader.kill()
-    await found.store.close()
+    async with simulated_cluster() as simulation:
+        simulation.registry.remove("missing:latest")
+        driver = ServiceDriver(simulation)
+        driver.programs.update(crash=CRASHES, exit=Program(exits_after_s=0))
+        yield driver
 
 
 @pytest.mark.parametrize("is_global", [False, True])
@@ -113,6 +102,8 @@ async def cluster():
     ],
 )
 async def test_a_new_service(cluster, is_global, spec, reason):
+    if is_global:
+        await cluster.add_workers("w1")
     await cluster.create(global_=is_global, **spec)
     report = await cluster.verdict()
     assert report.verdict == ("failed" if reason else "ready")
@@ -152,7 +143,7 @@ async def test_routes_have_the_last_word(cluster, state):
 async def test_scaling_to_zero_waits_until_the_tasks_have_stopped(cluster):
     await cluster.create()
     await cluster.verdict()
-    cluster.agents.stops_s = 8
+    cluster.process_of(*cluster.tasks()).program = Program(stop_s=8)
     await cluster.change(replicas=0)
     assert (await cluster.verdict()).verdict == "ready"
     assert all(task.status.state.has_ended for task in cluster.store.view().all(Task))
@@ -167,23 +158,26 @@ async def test_a_crashing_dependency_ends_the_wait(cluster):
 
 @pytest.mark.parametrize("names", [["web"], ["web", "api"]])
 async def test_a_slow_dependency_is_awaited(cluster, names):
-    cluster.agents.starts_s = 90
-    await cluster.create("db")
+    cluster.programs["checked"] = Program(boot_s=90)
+    await cluster.create("db", container_spec=CHECKED)
     await cluster.create("api", labels={"shoal.depends_on": "db:healthy"})
     await cluster.create(labels={"shoal.depends_on": "api:healthy"})
     await asyncio.sleep(1)
-    cluster.agents.starts_s = 0.1
     assert (await cluster.verdict(names)).verdict == "ready"
 
 
-async def test_a_service_starts_once_its_dependency_has_recovered_from_a_reboot(cluster):
-    await cluster.create("db")
+@pytest.mark.parametrize("cause", RESTARTS)
+async def test_a_service_starts_once_its_dependency_has_recovered_from_a_restart(cluster, cause):
+    await cluster.add_workers("w1")
+    await cluster.create("db", container_spec=CHECKED, constraints=["node.role==worker"])
     await cluster.verdict(["db"])
-    await cluster.report(TaskState.RUNNING, reason_code=Reason.RESTARTING.value)
+    await cluster.restart_on_node(cause)
     await cluster.create(labels={"shoal.depends_on": "db:healthy"})
     await asyncio.sleep(10)
     assert cluster.state() == "waiting"
-    await cluster.report(TaskState.RUNNING, reason_code=Reason.HEALTHY.value)
+    [process] = cluster.simulation.running()
+    process.program = Program()
+    await asyncio.sleep(4)
     assert (await cluster.verdict()).verdict == "ready"
 
 
@@ -195,21 +189,19 @@ async def test_a_running_dependency_has_time_to_complete(cluster):
 
 
 async def test_an_app_may_crash_while_its_database_starts(cluster):
-    cluster.agents.starts_s = 45
-    await cluster.create("db")
+    cluster.programs["checked"] = Program(boot_s=45)
+    await cluster.create("db", container_spec=CHECKED)
     await asyncio.sleep(1)
-    cluster.agents.starts_s = 0.1
     await cluster.create(image="crash")
-    asyncio.get_running_loop().call_later(50, cluster.agents.fails.clear)
+    asyncio.get_running_loop().call_later(50, cluster.programs.clear)
     assert (await cluster.verdict(["web", "db"])).verdict == "ready"
 
 
 async def test_a_global_job_fails_if_a_node_is_lost_in_the_middle(cluster):
+    await cluster.add_workers("w1")
     await cluster.services.create(JOB)
     await asyncio.sleep(0.5)
-    node = cluster.store.view().get(Node, "n2")
-    down = replace(node.status, state=NodeState.DOWN, down_since=LoopClock().now())
-    await cluster.put(replace(node, status=down))
+    await cluster.lose_node("w1")
     assert "has not completed on 1 node" in (await cluster.verdict()).reason
 
 
@@ -226,33 +218,52 @@ async def test_a_scheduled_job_is_awaited_only_if_its_run_is_forced(cluster):
 
 
 async def test_a_slow_crash_loop_is_unverified(cluster):
-    cluster.lifetime_s = 60
+    cluster.server = Program(exits_after_s=60, exit_code=1)
     await cluster.create()
     await asyncio.sleep(200)
     assert (await cluster.verdict()).verdict == "unverified"
 
 
-async def test_a_task_that_its_node_restarts_counts_only_when_it_is_healthy_again(cluster):
-    await cluster.create()
+@pytest.mark.parametrize("cause", RESTARTS)
+async def test_a_task_that_its_node_restarts_counts_only_when_it_is_healthy_again(cluster, cause):
+    await cluster.add_workers("w1")
+    await cluster.create(container_spec=CHECKED, constraints=["node.role==worker"])
     await cluster.verdict()
-    await cluster.report(TaskState.STARTING)
+    await cluster.restart_on_node(cause)
     await asyncio.sleep(60)
     [task] = cluster.store.view().all(Task)
-    assert (cluster.state(), is_serving(task)) == ("waiting", False)
-    await cluster.report(TaskState.RUNNING, reason_code=Reason.HEALTHY.value)
+    assert (cluster.state(), is_serving(task, cluster.node("w1").boot_id)) == ("waiting", False)
+    [process] = cluster.simulation.running()
+    process.program = Program()
+    await asyncio.sleep(4)
     assert cluster.state() == "ready"
 
 
-@pytest.mark.parametrize("lifetime_s", [None, 2])
+@pytest.mark.parametrize("lifetime_s", [None, 1.9])
 async def test_a_move_fails_if_tasks_crash_just_after_their_start(cluster, lifetime_s):
     async def moved():
         yield Progress(is_done=True)
 
-    cluster.lifetime_s = lifetime_s
+    cluster.server = Program(exits_after_s=lifetime_s, exit_code=1)
     await cluster.create()
     startup = StartupMonitor(cluster.store, LoopClock(), None)
     [last] = [one async for one in startup.follow_until_running(moved(), "move", ["web"])]
     assert "is done, but web: a task failed" in last.error if lifetime_s else last.is_done
+
+
+@pytest.mark.xfail(
+    raises=AssertionError, reason="`listeners` waits for an end that the engine already knows"
+)
+async def test_a_crash_just_before_its_node_looks_at_its_ports_is_no_success(cluster, monkeypatch):
+    async def crash_and_look(executor, task_id):
+        cluster.simulation.started[-1].exit(1)
+        await asyncio.sleep(0.001)
+        return await look(executor, task_id)
+
+    look = EngineExecutor.listeners
+    monkeypatch.setattr(EngineExecutor, "listeners", crash_and_look)
+    await cluster.create()
+    assert (await cluster.verdict()).verdict == "failed"
 
 
 async def test_a_service_is_live_only_when_no_old_task_runs(cluster):
@@ -271,8 +282,8 @@ async def test_a_service_is_live_only_when_no_old_task_runs(cluster):
 
 
 async def test_an_absent_node_does_not_excuse_replicas_that_were_just_asked_for(cluster):
-    node = cluster.store.view().get(Node, "n2")
-    await cluster.put(replace(node, spec=replace(node.spec, availability=Availability.DRAIN)))
+    await cluster.add_workers("w1")
+    await cluster.update_node("w1", availability=Availability.DRAIN)
     await cluster.create(ports=[PORT])
     await cluster.verdict()
     for _ in range(2):
@@ -290,6 +301,7 @@ async def test_a_cancelled_run_stays_so_if_the_scheduler_sees_it_first(cluster):
         list(scheduler.load_state(tx))
         scheduler.reconcile(tx, tx.now)
 
+    await cluster.add_workers("w1")
     await cluster.services.create(replace(JOB, task_template=build.task_spec(cpus=1000)))
     await asyncio.sleep(1)
     await cluster.store.update(cancel)
@@ -302,49 +314,42 @@ async def test_a_cancelled_run_stays_so_if_the_scheduler_sees_it_first(cluster):
 
 @pytest.mark.parametrize("then", ["wait", "crash", "drain", "repeat"])
 async def test_a_release_that_failed_its_status_check_runs_only_if_repeated(cluster, then):
-    spec = {"replicas": 2, "update": UpdateConfig(order="start-first")}
+    await cluster.add_workers("w1")
+    spec = {"replicas": 2, "labels": ROUTED, "update": UpdateConfig(order="start-first")}
     await cluster.create(image="old", **spec)
     await cluster.verdict()
-    cluster.agents.starts_s = 100
+    cluster.programs["new"] = Program(http_status=500)
     await cluster.change(image="new", **spec)
-    await asyncio.sleep(30)
-    cluster.agents.starts_s = 0.1
-    tasks = {(image_of(task), task.slot): task for task in cluster.store.view().all(Task)}
-    bad = TaskStatus(state=TaskState.STARTING, err="500", reason_code=Reason.BAD_RESPONSE.value)
-    await cluster.put(replace(tasks["new", 1], status=bad))
     report = await cluster.verdict()
-    assert (report.verdict, report.failed_task) == ("failed", tasks["new", 1].id)
+    [bad] = [process for process in cluster.simulation.started if process.image == "new"]
+    assert (report.verdict, report.failed_task) == ("failed", bad.task_id)
+    del cluster.programs["new"]
+    old = {each.name: each for each in cluster.simulation.running() if each.image == "old"}
     if then == "crash":
-        await cluster.report(TaskState.FAILED, err="exit 1")
+        for process in old.values():
+            process.exit(1)
     elif then == "drain":
-        node = cluster.store.view().get(Node, tasks["old", 1].node_id)
-        await cluster.put(replace(node, spec=replace(node.spec, availability=Availability.DRAIN)))
+        await cluster.update_node(old[bad.name].machine.name, availability=Availability.DRAIN)
     elif then == "repeat":
         await cluster.change(image="new", **spec)
         assert (await cluster.verdict()).verdict == "ready"
     await asyncio.sleep(200)
-    images = [image_of(task) for task in running(cluster.store.view().find(Task))]
+    images = [process.image for process in cluster.simulation.running("web")]
     assert images == ["new" if then == "repeat" else "old"] * 2
 
 
 @pytest.mark.parametrize(("passes", "verdict"), [(True, "ready"), (False, "failed")])
 async def test_a_repeated_update_waits_for_the_next_status_check(cluster, passes, verdict):
-    await cluster.create(image="old", replicas=2)
+    spec = {"replicas": 2, "labels": ROUTED, "update": UpdateConfig(order="stop-first")}
+    await cluster.create(image="old", **spec)
     await cluster.verdict()
-    cluster.agents.starts_s = 1000
-    await cluster.change(image="new", replicas=2)
-    await asyncio.sleep(30)
-    cluster.agents.starts_s = 0.1
-    [task] = [task for task in cluster.store.view().all(Task) if image_of(task) == "new"]
-    bad = TaskStatus(state=TaskState.STARTING, err="404", reason_code=Reason.BAD_RESPONSE.value)
-    await cluster.put(replace(task, status=bad))
+    cluster.programs["new"] = Program(http_status=404)
+    await cluster.change(image="new", **spec)
     assert (await cluster.verdict()).verdict == "failed"
+    del cluster.programs["new"]
     await asyncio.sleep(1)
-    await cluster.change(image="new", replicas=2)
-    async with asyncio.TaskGroup() as group:
-        outcome = group.create_task(cluster.verdict())
-        await asyncio.sleep(9)
-        if passes:
-            held = cluster.store.view().get(Task, task.id)
-            await cluster.put(replace(held, status=TaskStatus(state=TaskState.RUNNING)))
-    assert outcome.result().verdict == verdict
+    [held] = [process for process in cluster.simulation.running() if process.image == "new"]
+    await cluster.change(image="new", **spec)
+    if passes:
+        held.program = Program()
+    assert (await cluster.verdict()).verdict == verdict

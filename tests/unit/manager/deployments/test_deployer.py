@@ -4,11 +4,19 @@ import functools
 
 from common.model.deployment import Deployment, DeploymentRequest
 from common.model.stack import StackSpec
+from common.readiness_verdict import Verdict, VerdictState
 from manager.deployments.deployer import TICK, Deployer
-from tests.sim.deployment_cluster import NoRoutes
 from tests.support import build
 from tests.support.fakes.memory_proposer import LoopClock, memory_store
 from tests.unit.manager.api.conftest import World
+
+
+class NoRoutes:
+    def verdict(self, key, service_ids):
+        return Verdict(VerdictState.READY)
+
+    def forget(self, id):
+        pass
 
 
 async def test_a_busy_leader_takes_up_a_new_deployment_while_others_wait():
