@@ -64,7 +64,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if marker := item.get_closest_marker("timeout"):
             timeouts_s[item.path] = max(timeouts_s[item.path], marker.args[0])
-    items.sort(key=lambda item: -timeouts_s[item.path])
+    with_lab = {item.path for item in items if "lab_allowed" in item.fixturenames}
+    items.sort(key=lambda item: (item.path not in with_lab, -timeouts_s[item.path]))
 
 
 @pytest.hookimpl(wrapper=True)
