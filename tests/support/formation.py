@@ -25,19 +25,11 @@ from common.ids import IdGenerator
 from common.model.cluster import ClusterSpec
 from common.model.node import Node, NodeDescription, Role
 from common.protocol.port_checks import PortCheck
-from manager.ca import root_rotation
 from manager.ca.authority import CertificateAuthority
-from manager.ca.join_tokens import new_token
 from manager.component_types import LeaderComponents
-from manager.deployments.compose_rules import ComposeRules
-from manager.dispatcher.dispatcher import Dispatcher
-from manager.history.shortages import ShortageRecorder
-from manager.leader_loops import service_loops
+from manager.components import ManagerComponents
 from manager.raft.node import RaftNode
-from manager.routes.route_table import RouteTable
-from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store
-from manager.verdicts.port_checks import PortChecks
 from node.api.cluster.events import relay_cluster_events
 from node.host.host_change_watcher import HostChangeWatcher
 from node.membership.addresses.init_join_requests import InitRequest, JoinRequest
@@ -46,6 +38,7 @@ from node.membership.create_cluster import create_cluster
 from node.membership.credentials.identity import IdentityFiles
 from node.membership.join_cluster import join_cluster
 from node.membership.swarm_lifecycle import Swarm
+from tests.support import waiting
 from tests.support.fakes.fake_engine import FakeEngine, FakeNetworks, NoLocalVolumes, handlers_of
 from tests.support.inline import run_inline
 from tests.support.ports import free_port
@@ -69,40 +62,25 @@ class FailingPart:
         raise RuntimeError("a part failed, as the test wants")
 
 
-class Parts:
-    """Those components of a manager that a membership depends on."""
-
-    api = None
+class Parts(ManagerComponents):
+    """The product's components of a manager, and one more that a test can make fail."""
 
     def __init__(
         self,
         failing: FailingPart,
+        config: DaemonConfig,
         store: Store,
         raft: RaftNode,
         clock: Clock,
         ids: IdGenerator,
         rng: random.Random,
     ) -> None:
-        self._failing, self._store, self._raft = failing, store, raft
-        self._clock, self._ids, self._rng = clock, ids, rng
+        super().__init__(store=store, raft=raft, clock=clock, ids=ids, rng=rng, config=config)
+        self._failing = failing
 
     def create_leader_components(self) -> LeaderComponents:
-        dispatcher = Dispatcher(
-            self._store,
-            self._clock,
-            self._rng,
-            make_routes=RouteTable,
-            silent_elsewhere=lambda node_id: self._raft.status.is_peer_unreachable(node_id),
-            first_leader=self._raft.is_first_leader,
-        )
-        rotating = root_rotation.RootRotation(lambda root: new_token(root.encode(), self._rng))
-        loops = service_loops(
-            self._ids, Scheduler(stacks=ComposeRules())
-        )  # the allocator gives nodes their subnets
-        unused = dict.fromkeys(LeaderComponents.__struct_fields__[3:])
-        unused["ports"] = PortChecks(self._store, dispatcher.queue_message)
-        unused["shortages"] = ShortageRecorder(self._store, self._clock)
-        return LeaderComponents(dispatcher, [*loops, rotating], [self._failing], **unused)
+        components = super().create_leader_components()
+        return msgspec.structs.replace(components, others=[*components.others, self._failing])
 
 
 class RestlessNetworks(FakeNetworks):
@@ -151,17 +129,18 @@ class Machine:
 
     def _make(self) -> Swarm:
         rng = random.SystemRandom()
+        config = DaemonConfig(
+            state_dir=self.directory, advertise_addr=self.advertise, listen_addr=self.listen
+        )
         deps = MembershipDeps(
-            config=DaemonConfig(
-                state_dir=self.directory, advertise_addr=self.advertise, listen_addr=self.listen
-            ),
+            config=config,
             files=IdentityFiles(self.directory),
             clock=self.clock,
             ids=IdGenerator(rng),
             rng=rng,
             make_agent=self._make_agent,
             make_api=echo_app,
-            make_parts=functools.partial(Parts, self.part),
+            make_parts=functools.partial(Parts, self.part, config),
             read_layer=read_layer,
             read_volume=read_volume,
             make_image_holder=lambda *_: AsyncMock(),
@@ -299,13 +278,5 @@ async def machines(directory: Path, count: int) -> AsyncIterator[list[Machine]]:
 
 
 async def until(what: str, true: Callable[[], bool], deadline_s: float = 120.0) -> None:
-    """Check a condition repeatedly until it is true, for changes that have no event.
-
-    The usual deadline only names what hangs, before pytest ends the test. It measures nothing.
-    """
-    try:
-        async with asyncio.timeout(deadline_s):
-            while not true():  # noqa: ASYNC110 - there is no event
-                await asyncio.sleep(0.02)
-    except TimeoutError:
-        raise AssertionError(f"not in {deadline_s} s: {what}") from None
+    """Wait with a deadline that names what hangs before pytest ends the test."""
+    await waiting.until(true, what, deadline_s=deadline_s, period_s=0.02)
