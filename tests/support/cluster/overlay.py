@@ -61,11 +61,13 @@ class SimulatedNetworks(NetworkController):
 
     async def check_paths(self, check: PathCheck) -> PathReport:
         network = self._host.cluster.network
-        lost = {
-            peer.index: 0
-            for peer in self._table.peers()
-            if peer.index in check.peers and not network.reaches(self._host.address, peer.address)
+        # Probes go to an index, so a machine that has joined again ignores those for its old node.
+        answering = {
+            machine.networks.node_index
+            for machine in self._host.cluster.machines
+            if network.reaches(self._host.address, machine.address)
         }
+        lost = {index: 0 for index in check.peers if index not in answering}
         now = self._clock.now().timestamp()
         return PathReport(
             number=check.number, began=now, ended=now, mtu=_MTU, probes=True, lost=lost
