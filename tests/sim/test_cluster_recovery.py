@@ -1,11 +1,11 @@
-"""Restores a cluster on other machines, with the leader's real loops and simulated disks."""
+"""Restores a simulated cluster on other machines, with the files of its volumes."""
 
 import asyncio
 import contextlib
 import datetime as dt
 import itertools
 from collections.abc import AsyncIterator
-from unittest.mock import Mock
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -20,20 +20,25 @@ from common.model.backups import (
     Repository,
     Snapshot,
 )
+from common.model.cluster import Cluster
 from common.model.mounts import Mount, VolumeOptions
 from common.model.node import Node
 from common.model.service import Service, UpdateConfig, UpdateStatus
 from common.model.task import ContainerSpec, TaskState
-from common.protocol.backups import LIST, BackupResult
-from common.protocol.local_volumes import BACKUPS, VolumeReply
+from manager.api.api import Api
 from manager.backups.recovery.cluster_recovery import ClusterRecovery
 from manager.backups.recovery.lost_volumes import RequestedVersions, choose_cluster_snapshot
 from manager.backups.recovery.report import progress_by_service
+from manager.queries.nodes import is_ready
 from manager.specs.outdated_tasks import constraints
+from manager.store.store import Store
 from tests.support import build
-from tests.support.fakes.memory_proposer import START, memory_store
-from tests.support.finders.volume_finder.cluster import Cluster
-from tests.support.finders.volume_finder.machines import Copy, Machine
+from tests.support.cluster import state_backups
+from tests.support.cluster.backup_repository import BackupRepository
+from tests.support.cluster.cluster import LONE_MANAGER, SimulatedCluster, simulated_cluster
+from tests.support.cluster.machine import Machine
+from tests.support.cluster.shim import Process
+from tests.support.fakes.memory_proposer import START, LoopClock, memory_store
 
 KIT = RecoveryKit(repository=Repository(address="/backups", password="secret"), state_key="key")
 DATA = {"a": {1}, "b": {2}, "c": {3}}
@@ -45,21 +50,52 @@ def snapshot(name: str, days_ago: int = 0, plan_id: str = "plan") -> Snapshot:
     return Snapshot(id=id, name=name, made_at=at, size=1, cluster_id="cluster-1", plan_id=plan_id)
 
 
-class Lost(Cluster):
-    """m1, m2 and m3 each run one database. `starts` has the files that each new task has found."""
+def rows_in(directory: Path) -> set[int]:
+    return {int(file.name) for file in directory.iterdir()}
 
-    def __init__(self, group: asyncio.TaskGroup) -> None:
+
+class Lost:
+    """Workers under a drained manager. `starts` has the files that each new task has found."""
+
+    def __init__(self, cluster: SimulatedCluster, repository: BackupRepository) -> None:
+        self.cluster = cluster
+        self.repository = repository
         self.starts: list[tuple[str, set[int]]] = []
-        self.witness = Mock(started=self._started)
-        super().__init__([Machine(f"m{n}", self.witness) for n in (1, 2, 3)], group, lambda _: None)
-        self.snapshots = [snapshot(name, days) for name in DATA for days in (0, 1)]
-        self.data = dict(DATA)
-        self.damaged: set[str] = set()
         self.said: list[str] = []
         self.new: list[Machine] = []
+        cluster.on_start = self._started
+        for name, days in itertools.product(DATA, (0, 1)):
+            self.save(snapshot(name, days), DATA[name])
 
-    def _started(self, container) -> None:
-        self.starts += [(use.volume, set(use.copy.writes)) for use in container.uses]
+    def of_this_cluster(self, saved: Snapshot) -> Snapshot:
+        [cluster] = self.store.view().all(Cluster)
+        return replace(saved, cluster_id=cluster.id)
+
+    def save(self, saved: Snapshot, rows: set[int]) -> None:
+        self.repository.add(self.of_this_cluster(saved), {str(row): b"row" for row in rows})
+
+    @property
+    def store(self) -> Store:
+        return self.cluster.manager.store
+
+    @property
+    def api(self) -> Api:
+        return self.cluster.manager.api
+
+    def _started(self, process: Process) -> None:
+        for path, volume in process.volumes.items():
+            self.starts.append((volume, rows_in(process.path(path))))
+
+    async def add_worker(self, name: str, hostname: str) -> Machine:
+        machine = await self.cluster.add_machine(name, hostname=hostname)
+        machine.make_directory("/srv/files")
+        assert (await self.cluster.join(name)).exit_code == 0
+        return machine
+
+    async def elect(self) -> None:
+        self.cluster["manager"].kill_daemon()
+        await self.cluster["manager"].start()
+        await self.cluster.until(self.cluster.find_leader)
 
     async def create(self, name: str, *rules: str, off: bool = False, **labels: str) -> None:
         options = VolumeOptions(labels={"shoal.backup": "off"} if off else {})
@@ -72,30 +108,15 @@ class Lost(Cluster):
         await asyncio.sleep(5)
         plan = BackupPlan(id="plan", kit=KIT, schedule="0 3 * * *", keep="7d")
         await self.store.update(lambda tx: tx.put(plan))
-        for machine in self.machines:
-            machine.is_on = machine.name == survivor
-        recovery = ClusterRestoreState(snapshot=snapshot(CLUSTER))
-        await self.restore(self.store.view(), replace(plan, is_recovering=True, recovery=recovery))
+        backup = await state_backups.back_up(self.cluster)
+        for machine in self.cluster.machines:
+            if machine.name not in ("manager", survivor):
+                machine.power_off()
+        recovery = ClusterRestoreState(snapshot=self.of_this_cluster(snapshot(CLUSTER)))
+        backup = replace(backup, recovering=replace(plan, is_recovering=True, recovery=recovery))
         self.starts.clear()
-        self.new = [Machine(name, self.witness) for name in names]
-        for machine in self.new:
-            self.machines = [*self.machines, machine]
-            await self._admit(machine)
-            self.reconnect(machine)
-
-    async def request(self, node_id, request, *more, **named) -> VolumeReply:
-        if request.action != BACKUPS:
-            return await super().request(node_id, request)
-        machine = self._connected(node_id)
-        for one in () if request.backup.action == LIST else request.backup.volumes:
-            await asyncio.sleep(0.1)
-            if one.snapshot.id in self.damaged or one.name in machine.volumes:
-                raise Conflict("it cannot be restored")
-            machine.volumes[one.name] = Copy(set(self.data[one.snapshot.name]))
-            self.volumes_changed(machine)
-            await asyncio.sleep(0.1)
-        result = BackupResult(snapshots=tuple(self.snapshots))
-        return VolumeReply(request_id="", is_done=True, backup=result)
+        await state_backups.restore_on_drained_manager(self.cluster, backup)
+        self.new = [await self.add_worker(f"new-{name}", name) for name in names]
 
     async def recover(self, *versions: str) -> str:
         async def say(text: str) -> None:
@@ -103,38 +124,43 @@ class Lost(Cluster):
             await asyncio.sleep(0.01)
 
         async def answers(node: Node) -> bool:
-            return any(m.is_on and m.node_id == node.id for m in self.machines)
+            return any(m.is_on and m.node_id == node.id for m in self.cluster.machines)
 
         await ClusterRecovery(
             store=self.store,
-            asks=self,
+            asks=self.cluster.manager.dispatcher.local_volumes,
             nodes=self.api.nodes,
             answers=answers,
-            clock=self.clock,
+            clock=LoopClock(),
             say=say,
         ).run(KIT, [machine.node_id for machine in self.new], RequestedVersions.parse(versions))
         return "\n".join(self.said)
 
     def places(self) -> dict[str, str]:
-        return {c.service: m.name for m in self.machines if m.is_on for c in m.running()}
+        return {each.service: each.machine.config.hostname for each in self.cluster.running()}
+
+
+@contextlib.asynccontextmanager
+async def workers(*names: str) -> AsyncIterator[Lost]:
+    with pytest.MonkeyPatch.context() as patch:
+        async with simulated_cluster(managers=0, raft=LONE_MANAGER) as cluster:
+            await cluster.add_machine("manager")
+            # Fewer heartbeats make the long waits cheaper.
+            await cluster.shoal("swarm init --availability drain --dispatcher-heartbeat 10s")
+            world = Lost(cluster, BackupRepository(patch))
+            for name in names:
+                await world.add_worker(name, name)
+            yield world
 
 
 @contextlib.asynccontextmanager
 async def three_databases() -> AsyncIterator[Lost]:
-    async with asyncio.TaskGroup() as group:
-        world = Lost(group)
-        await world.begin()
-        await asyncio.sleep(1)
-        third = world.node_of(world.machines[2])
-        labelled = replace(third, spec=replace(third.spec, labels={"disk": "ssd"}))
-        await world.store.update(lambda tx: tx.put(labelled))
+    async with workers("m1", "m2", "m3") as world:
+        await world.cluster.shoal("node update --label-add disk=ssd m3")
         await world.create("a", "node.hostname == m1")
-        await world.create("b", f"node.id=={world.machines[1].node_id}", **{"shoal.apart": "a"})
+        await world.create("b", f"node.id=={world.cluster['m2'].node_id}", **{"shoal.apart": "a"})
         await world.create("c", "node.labels.disk==ssd")
-        try:
-            yield world
-        finally:
-            await world.end_term()
+        yield world
 
 
 @pytest.mark.parametrize("names", ["n1 n2", "m3 m2 m1", "n1 m1 n2 n3"])
@@ -146,7 +172,8 @@ async def test_each_service_gets_its_data_on_fewer_or_more_machines(names: str) 
         assert sorted(world.starts) == sorted(DATA.items())
         assert places["a"] != places["b"]
         assert len(set(places.values())) == min(len(world.new), 3)
-        assert {node.id for node in view.all(Node)} == {m.node_id for m in world.new}
+        machines = [world.cluster.leader, *world.new]
+        assert {node.id for node in view.all(Node)} == {m.node_id for m in machines}
         [a] = view.find(Service, name="a")
         assert constraints(a.spec.task_template) == (f"node.hostname == {places['a']}",)
         assert (places["a"] == "m1") == ("m1" in names) == ("a now has the constraint" not in said)
@@ -157,16 +184,16 @@ async def test_an_interrupted_recovery_continues_and_replaces_no_used_volume() -
         async with three_databases() as world:
             await world.lose("n1", "n2")
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(world.recover(), 0.25 + steps * 0.03)
+                await asyncio.wait_for(world.recover(), 0.005 + steps * 0.04)
             await world.elect()
             await world.recover()
             assert sorted(world.starts) == sorted(DATA.items())
-            for machine in world.new:
-                for copy in machine.volumes.values():
-                    copy.writes.add(9)
+            for process in world.cluster.running():
+                process.write("/data/9", "row")
             await world.recover()
-            found = [copy.writes for machine in world.new for copy in machine.volumes.values()]
-            assert sorted(map(sorted, found)) == [[1, 9], [2, 9], [3, 9]]
+            disks = [machine.daemon.engine.volumes for machine in world.new]
+            rows = [rows_in(disk.path(volume.name)) for disk in disks for volume in disk.records()]
+            assert sorted(map(sorted, rows)) == [[1, 9], [2, 9], [3, 9]]
             if world.said.count("waiting for the services") == 3:
                 break
     assert steps > 10
@@ -175,7 +202,12 @@ async def test_an_interrupted_recovery_continues_and_replaces_no_used_volume() -
 async def test_a_worker_that_runs_keeps_its_volume() -> None:
     async with three_databases() as world:
         await world.lose("n1", "n2", survivor="m2")
-        assert "keep their volumes: m2" in await world.recover()
+        await world.cluster.until(
+            lambda: is_ready(world.store.view(), world.cluster.leader.node_id)
+        )
+        await world.recover()
+        survivors = world.said[0].partition("keep their volumes: ")[2]
+        assert sorted(survivors.split(", ")) == ["m2", "manager"]
         assert world.places()["b"] == "m2"
         assert sorted(world.starts) == [("a", {1}), ("c", {3})]
 
@@ -222,14 +254,13 @@ async def test_a_long_restore_does_not_roll_an_update_back() -> None:
         assert world.store.view().get(Service, web.id).update_status.state == "updating"
         await asyncio.sleep(1800)
         await world.recover()
-        tasks = [c.task for m in world.new for c in m.running() if c.service == "web"]
-        assert [task.spec.container_spec.image for task in tasks] == ["web:2"] * 3
+        assert [process.image for process in world.cluster.running("web")] == ["web:2"] * 3
 
 
 async def test_a_damaged_version_names_the_way_to_another() -> None:
     async with three_databases() as world:
         await world.lose("n1", "n2")
-        world.damaged = {"b0"}
+        world.repository.damaged = {"b0"}
         with pytest.raises(Conflict, match="--restore-version b=") as caught:
             await world.recover()
         assert not world.starts
@@ -241,7 +272,7 @@ async def test_an_older_version_is_not_taken_for_a_lost_newest_one() -> None:
     async with three_databases() as world:
         await world.store.update(lambda tx: tx.put(BackupStatus(id="a", made_at=START)))
         await world.lose("n1", "n2")
-        world.snapshots.remove(snapshot("a"))
+        world.repository.snapshots.remove(world.of_this_cluster(snapshot("a")))
         with pytest.raises(Conflict, match="of a is missing from the repository") as refusal:
             await world.recover()
         assert not world.starts
@@ -265,33 +296,29 @@ def test_the_newest_state_is_chosen_unless_a_copy_of_the_cluster_has_made_it() -
 
 
 async def test_each_volume_of_a_service_gets_the_version_that_is_named_for_it() -> None:
-    async with asyncio.TaskGroup() as group:
-        world = Lost(group)
-        await world.begin()
-        try:
-            mounts = tuple(Mount(type="volume", source=name, target=f"/{name}") for name in "ab")
-            container = ContainerSpec(image="db:1", mounts=mounts)
-            await world.api.services.create(build.service("db", container_spec=container).spec)
-            await world.lose("n1")
-            a, b = snapshot("a"), snapshot("b", 1)
-            world.snapshots.remove(snapshot("b"))
-            with pytest.raises(NotFound, match="--restore-version b=") as refusal:
-                await world.recover(f"a={a.made_at.date()}")
-            await world.recover(f"a={a.made_at.date()}", str(refusal.value).split()[-1])
-            [plan] = world.store.view().find(BackupPlan)
-            assert plan.recovery.volumes == {"a": a.made_at, "b": b.made_at}
-        finally:
-            await world.end_term()
+    async with workers("m1") as world:
+        mounts = tuple(Mount(type="volume", source=name, target=f"/{name}") for name in "ab")
+        container = ContainerSpec(image="db:1", mounts=mounts)
+        await world.api.services.create(build.service("db", container_spec=container).spec)
+        await world.lose("n1")
+        a, b = snapshot("a"), snapshot("b", 1)
+        world.repository.snapshots.remove(world.of_this_cluster(snapshot("b")))
+        with pytest.raises(NotFound, match="--restore-version b=") as refusal:
+            await world.recover(f"a={a.made_at.date()}")
+        await world.recover(f"a={a.made_at.date()}", str(refusal.value).split()[-1])
+        [plan] = world.store.view().find(BackupPlan)
+        assert plan.recovery.volumes == {"a": a.made_at, "b": b.made_at}
 
 
 async def test_a_new_machine_that_was_removed_gets_a_successor_too() -> None:
     async with three_databases() as world:
         await world.lose("m1", "m2", "m3", "spare")
-        world.damaged = {"b0"}  # as on a disk that is too small
+        world.repository.damaged = {"b0"}  # as on a disk that is too small
         with pytest.raises(Conflict, match="cannot restore b on m2"):
             await world.recover()
         small = world.new.pop(1)
-        small.is_on, world.damaged = False, set()
+        small.power_off()
+        world.repository.damaged.clear()
         await world.api.nodes.remove(small.node_id, force=True)
         await world.recover()
         assert sorted(world.starts) == sorted(DATA.items())
@@ -312,8 +339,7 @@ async def test_all_members_of_a_group_get_its_one_backup() -> None:
     async with three_databases() as world:
         for name in ("a2", "a1"):
             await world.create(name, **{"shoal.replicated": "db"})
-        world.snapshots.append(snapshot("a1"))
-        world.data["a1"] = {4}
+        world.save(snapshot("a1"), {4})
         await world.lose("n1", "n2", "n3")
         await world.recover()
         assert sorted(world.starts) == sorted([*DATA.items(), ("a1", {4}), ("a2", {4})])

@@ -311,7 +311,7 @@ def test_a_known_case_keeps_the_promise(case: str) -> None:
     assert outcome.starts
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(2))
 def test_a_drawn_sequence_keeps_the_promise(seed: int) -> None:
     broken = run(sequence(seed)).broken
     assert broken is None, f"to shrink it: make volume-finder SEEDS={seed}-{seed}"

@@ -15,5 +15,7 @@ Only what a daemon gets from its machine is simulated. See docs/development/simu
     visitors.py         answers at published ports, and says which services serve
     proxy.py            answers at routes: `cluster.proxies.visit(HOST)`
     haproxy.py          the maps and servers of one proxy
+    state_backups.py    backs up the state, and restores it after the loss of the manager
+    backup_repository.py  takes the place of restic, for the tests that create one
     stand_ins.py        puts all these in place of the kernel, the clock and child processes
 """

@@ -3,9 +3,10 @@
 draw.py      draws a sequence of steps, each of which is one line of text
 user.py      carries out the steps, through the manager's API
 remedies.py  follows the first remedy of `shoal why`, from its text
-cluster.py   the store, and the leader's real loops
-machines.py  disks, containers and agents; each copy of a volume is a set of writes
-reports.py   takes the nodes' reports of their volumes to the leader
+cluster.py   its machines in the simulated cluster (tests/support/cluster)
+machines.py  reads their disks and containers; each copy of a volume is a set of writes
+witness.py   tells the judge of each start, swap and removal
+delays.py    lets hellos, reports and copies take time
 judge.py     the promise, judged from the files and from what the user was told
 runs.py      runs a sequence in virtual time, and shrinks one that fails
 """

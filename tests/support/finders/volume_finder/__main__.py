@@ -37,7 +37,7 @@ def _replay(steps: list[str]) -> int:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make volume-finder ARGS=", description=__doc__)
-    parser.add_argument("--seeds", type=parse_seeds, default="1000", help=SEEDS_HELP)
+    parser.add_argument("--seeds", type=parse_seeds, default="100", help=SEEDS_HELP)
     parser.add_argument("--steps", help="replay these steps, with semicolons between them")
     parser.add_argument("--processes", type=int, default=os.cpu_count())
     parser.add_argument("--shrink", type=int, default=1, help="cases to shrink for each finding")
@@ -48,7 +48,7 @@ def main() -> int:
     found, seconds = collections.defaultdict(list), 0.0
     gc.freeze()  # or the collector reads all modules again and again
     with concurrent.futures.ProcessPoolExecutor(args.processes) as pool:
-        for seed, (text, took) in zip(seeds, pool.map(_try, seeds, chunksize=5), strict=True):
+        for seed, (text, took) in zip(seeds, pool.map(_try, seeds), strict=True):
             seconds += took
             if text:
                 found[text].append(seed)

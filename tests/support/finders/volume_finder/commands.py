@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -12,7 +11,7 @@ from common.model.deployment import DeploymentRequest, RollbackRequest
 from common.model.node import Availability, Node
 from common.model.service import ReplicatedService, Service, ServiceMode, ServiceSpec
 from common.model.stack import StackSpec
-from common.model.task import Placement, TaskState
+from common.model.task import Placement
 from common.protocol.problem import Problem
 from manager.api.nodes import find_node
 from manager.backups.restore.node_recovery import NodeRecovery
@@ -25,10 +24,12 @@ from manager.volume_operations import copy_listing
 from manager.volume_operations.prepared_change import Progress
 from manager.volume_operations.removal import VolumeRemoval
 from tests.support.fakes.memory_proposer import LoopClock
-from tests.support.finders.volume_finder.cluster import AGENT_S, Cluster
+from tests.support.finders.volume_finder.cluster import Cluster
 from tests.support.finders.volume_finder.compose_file import STACK
 from tests.support.finders.volume_finder.judge import Judge
 from tests.support.finders.volume_finder.machines import Machine
+
+STOP_S = 3.0
 
 
 class Unknown(Exception):
@@ -92,7 +93,7 @@ class Commands:
                 spec = replace(node.spec, availability=wanted)
                 await api.nodes.update(node.id, node.version.index, spec)
             case ["node", "rm", name]:
-                await self._remove_node(name, force="--force" in one)
+                await api.nodes.remove(name, force="--force" in one)
             case ["volume", "set-home", volume, node]:
                 named = [value for flag, value in flags if flag == "--copy"]
                 await self._set_home(volume, node, one.get("--from", ""), named)
@@ -107,18 +108,18 @@ class Commands:
             case ["node", "recover", name]:
                 await self._recover(name, [text for flag, text in flags if flag == "--allow-empty"])
             case ["volume", "cancel", name]:
-                self._say(await self._cluster.moves.runner.cancel(name))
+                self._say(await self._cluster.leader.volume_moves.runner.cancel(name))
             case ["volume", "wait", name]:
-                await self._follow(self._cluster.moves.runner.follow_progress(name))
+                await self._follow(self._cluster.leader.volume_moves.runner.follow_progress(name))
             case ["volume", "rm", *volumes] if "--node" in one or "--all-nodes" in one:
                 for volume in volumes:
                     await self._remove_copies(volume, node=one.get("--node", ""))
-            case ["volume", "rm", *volumes] if machine is not None:
-                for volume in volumes:
-                    machine.remove(volume)
-                    self._cluster.volumes_changed(machine)
+            case ["volume", "rm", *_] if machine is not None:
+                await self._remove_locally(words, machine)
             case ["volume", "prune"] if machine is not None:
-                self._prune(machine)
+                machine.is_pruning = True
+                await self._remove_locally(words, machine)
+                machine.is_pruning = False
             case _:
                 raise Unknown
 
@@ -177,13 +178,6 @@ class Commands:
     def _machine(self, node: Node) -> Machine:
         return next(m for m in self._cluster.machines if m.name == node.description.hostname)
 
-    async def _remove_node(self, name: str, *, force: bool) -> None:
-        node = self._cluster.api.nodes.get(name)
-        await self._cluster.api.nodes.remove(name, force=force)
-        if (machine := self._machine(node)).node_id == node.id and machine.is_connected:
-            machine.end_containers(TaskState.SHUTDOWN)
-            self._cluster.reconnect(machine)
-
     async def _remove_stack(self, name: str, *, with_volumes: bool) -> None:
         """Do what `cli/commands/stacks/stack_removal.py` does."""
         with contextlib.suppress(NotFound):
@@ -191,14 +185,14 @@ class Commands:
         self._told()
         if not with_volumes:
             return
-        await asyncio.sleep(2 * AGENT_S)  # until its tasks have ended
+        await asyncio.sleep(STOP_S)  # until its tasks have ended
         found = copy_listing.list_copies(self._cluster.store.view(), {"stack": [name]}, None)
         own = [copy for copy in found if copy.stack == name]
         for volume in sorted({c.volume for c in own} - {c.volume for c in own if c.services}):
             await self._remove_copies(volume, stack=name)
 
     async def _remove_copies(self, volume: str, *, node: str = "", stack: str = "") -> None:
-        asks: Any = self._cluster
+        asks = self._cluster.leader.dispatcher.local_volumes
         removal = VolumeRemoval(self._cluster.store, asks, None)
         found = await removal.prepare(volume, node=node, stack=stack)
         async with contextlib.aclosing(removal.execute(found)) as steps:
@@ -215,7 +209,7 @@ class Commands:
 
     async def _set_home(self, volume: str, node: str, source: str, named: list[str]) -> None:
         machine = self._machine(find_node(self._cluster.store.view(), node))
-        returns = self._cluster.returns
+        returns = self._cluster.leader.returns
         if steps := await returns.revert(volume, node, source, named, background=True):
             await self._follow(steps)
             return
@@ -231,10 +225,10 @@ class Commands:
                     chosen += [one for one in others if one not in chosen and machine.copy_of(one)]
 
     async def _restore(self, service: str, to: str) -> None:
-        restores = self._cluster.restores
+        restores = self._cluster.leader.restores
         asked = RestoreRequest(name=service, to=to, prefers_job=True)
         homes = await restores.find_silent_homes(asked)
-        asked = replace(asked, stopped_nodes=tuple(map(self._fence, homes)))
+        asked = replace(asked, stopped_nodes=tuple([await self._fence(home) for home in homes]))
         await self._follow(await restores.restore(asked, background=True))
 
     async def _recover(self, name: str, may_be_empty: Sequence[str]) -> None:
@@ -242,11 +236,13 @@ class Commands:
 
         def recovery() -> NodeRecovery:
             cluster = self._cluster
-            return NodeRecovery(cluster.store, cluster.restores, name, may_be_empty=may_be_empty)
+            return NodeRecovery(
+                cluster.store, cluster.leader.restores, name, may_be_empty=may_be_empty
+            )
 
         home = await recovery().plan()
         if targets := {volume.name: volume.to for volume in home.volumes if volume.to}:
-            steps = await recovery().start(targets, [self._fence(home)])
+            steps = await recovery().start(targets, [await self._fence(home)])
             for volume in home.volumes:
                 if volume.to and volume.is_emptied:
                     self._judge.chose(_on_disk(volume.name), None)
@@ -254,18 +250,16 @@ class Commands:
         elif home.volumes:
             raise Conflict(home.volumes[0].obstacle)
 
-    def _fence(self, home: SilentHome) -> str:
+    async def _fence(self, home: SilentHome) -> str:
         """Stop the writers on the machine, if it runs. The user's computer reaches each one."""
         volumes = {volume.name for volume in home.volumes if volume.to}
         for machine in self._cluster.machines:
-            for container in machine.containers.values() if machine.node_id == home.node_id else ():
-                is_user = any(use.volume in volumes for use in container.uses)
-                if is_user and not container.state.has_ended:
-                    container.state = TaskState.SHUTDOWN
+            if machine.node_id == home.node_id and machine.agent is not None:
+                await machine.agent.fence_volumes(volumes)
         return home.node_id
 
     async def _move(self, volume: str, node: str, source: str) -> None:
-        moves = self._cluster.moves
+        moves = self._cluster.leader.volume_moves
         prepared = await moves.prepare(volume, node, source)
         await self._follow(moves.execute(prepared, background=True))
 
@@ -281,12 +275,13 @@ class Commands:
                     self._judge.typed(self.specs())
         await asyncio.sleep(0)
 
-    def _prune(self, machine: Machine) -> None:
-        for volume, copy in list(machine.volumes.items()):
-            if not (copy.mark and copy.mark.is_kept) and not machine.is_in_use(copy):
-                self._say(f"deleted {volume}")
-                self._judge.pruned(machine, volume, machine.volumes.pop(volume))
-        self._cluster.volumes_changed(machine)
+    async def _remove_locally(self, words: Sequence[str], machine: Machine) -> None:
+        """Remove the ended containers first, because they would protect their volumes."""
+        await self._cluster.simulated.shoal("container prune --force", on=machine.name)
+        result = await self._cluster.simulated.attempt("", *words, on=machine.name)
+        if result.exit_code:
+            raise Conflict(result.output.strip())
+        self._say(" ".join(result.output.split()))
 
 
 def _on_disk(volume: str) -> str:

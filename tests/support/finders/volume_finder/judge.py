@@ -273,7 +273,7 @@ class Judge:
             or (volume in self._split and use.copy is self._had[saved.spec.name, volume].get(1))
         )
         if not use.read_only:
-            use.copy.writes |= {*self._archive.get(volume, ()), next(self._numbers)}
+            use.copy.write(*self._archive.get(volume, ()), next(self._numbers))
         elif self.main[volume] <= use.copy.writes:
             self._archive[volume] = set(use.copy.writes)
         elif not (self._is_unknowable(volume, use.copy) or is_own):
@@ -329,7 +329,7 @@ class Judge:
                 continue
             main, number = self.main[use.volume], next(self._numbers)
             is_main = main <= use.copy.writes
-            use.copy.writes.add(number)
+            use.copy.write(number)
             if any(wish.is_per_node(use.volume) for wish in self._wishes_of(container)):
                 self._spread.add(use.volume)
                 continue

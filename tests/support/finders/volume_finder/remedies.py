@@ -21,10 +21,11 @@ class Action(NamedTuple):
     machine: str = ""
 
 
-def first_way(problem: Problem) -> list[Action]:
+def first_way(problem: Problem, skipped_node: str = "") -> list[Action]:
     """Return the steps of the first remedy that has any, apart from looking at logs."""
     ways = (_actions(way, problem.text) for way in re.split("; or,? ", problem.remedy))
-    return next(filter(None, ways), [])
+    skipped = Action("shoal", ("node", "activate", skipped_node))
+    return next((way for way in ways if way and skipped not in way), [])
 
 
 def _actions(way: str, named: str) -> list[Action]:

@@ -1,13 +1,18 @@
 """Runs one sequence in virtual time, and shrinks a sequence that fails."""
 
 import asyncio
-import logging
+import contextlib
 import traceback
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+import pytest
+
+from tests.support.cluster.cluster import LONE_MANAGER, simulated_cluster
 from tests.support.finders.shrinking import shrink_steps
-from tests.support.finders.volume_finder.judge import Broken
+from tests.support.finders.volume_finder import delays, witness
+from tests.support.finders.volume_finder.cluster import Cluster
+from tests.support.finders.volume_finder.judge import Broken, Judge
 from tests.support.finders.volume_finder.user import User
 from tests.support.simulation.virtual_time import VirtualTimeLoop
 
@@ -25,29 +30,31 @@ class Outcome(NamedTuple):
 
 
 def run(steps: Sequence[str]) -> Outcome:
-    logging.disable(logging.ERROR)  # the leader logs each move that a fault has ended
+    log: list[str] = []
+    judge = Judge()
     try:
         with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
-            return runner.run(_run(steps))
-    finally:
-        logging.disable(logging.NOTSET)
+            runner.run(_play(steps, judge, log))
+    except Exception as error:  # noqa: BLE001 - a crash is a finding, too
+        return Outcome(_finding(error), log, judge.starts)
+    return Outcome(None, log, judge.starts)
 
 
-async def _run(steps: Sequence[str]) -> Outcome:
-    log: list[str] = []
-    broken = None
-    try:
-        async with asyncio.TaskGroup() as group:
-            user = User(group, log)
+async def _play(steps: Sequence[str], judge: Judge, log: list[str]) -> None:
+    with contextlib.ExitStack() as open_files, pytest.MonkeyPatch.context() as patch:
+        async with simulated_cluster(managers=0, raft=LONE_MANAGER) as simulated:
+            cluster = Cluster(simulated)
+            delays.slow_down(cluster, patch)
+            witness.report_to(judge, cluster, patch)
+            await cluster.form(open_files)
+            user = User(cluster, judge, log)
             await user.begin()
-            for step in steps:
-                await user.step(step)
-            await user.end()
-            await user.cluster.end_term()
-    except ExceptionGroup as errors:
-        broken = _finding(errors)
-    await user.cluster.store.close()
-    return Outcome(broken, log, user.judge.starts)
+            try:
+                for step in steps:
+                    await user.step(step)
+                await user.end()
+            finally:
+                cluster.raise_errors()  # they come first, and may have caused the other one
 
 
 def _finding(error: BaseException) -> Broken:

@@ -19,16 +19,18 @@ After a step, the cluster comes to rest and is judged, unless the line ends with
 
 import asyncio
 import dataclasses
+import shutil
 from collections.abc import Coroutine, Sequence
 from typing import Any
 
 from common.errors import ShoalError
 from common.model.node import Availability, Node, NodeState
-from common.model.task import TaskState
 from common.protocol.problem import Problem
-from manager.store.view import View
+from manager.state_backups.restore import StateBackup
+from tests.support.cluster import state_backups
+from tests.support.cluster.registry import Program
 from tests.support.finders.volume_finder import remedies
-from tests.support.finders.volume_finder.cluster import Cluster
+from tests.support.finders.volume_finder.cluster import MACHINES, MANAGER, REST_S, Cluster
 from tests.support.finders.volume_finder.commands import Commands, Unknown
 from tests.support.finders.volume_finder.compose_file import (
     BACKUPS,
@@ -39,31 +41,29 @@ from tests.support.finders.volume_finder.compose_file import (
     in_second_stack,
     volume_name,
 )
+from tests.support.finders.volume_finder.delays import LATE_S
 from tests.support.finders.volume_finder.judge import Broken, Judge
 from tests.support.finders.volume_finder.machines import Machine
 
-MACHINES = ("m1", "m2", "m3")
-REST_S = 40.0
-LATE_S = 5.0
 REMEDIES_MAX = 12  # at the end of a sequence
 
 
 class User:
-    def __init__(self, group: asyncio.TaskGroup, log: list[str]) -> None:
-        self.judge = Judge()
-        self.machines = self.judge.machines = [Machine(name, self.judge) for name in MACHINES]
-        self.cluster = Cluster(self.machines, group, self.judge.heard)
+    def __init__(self, cluster: Cluster, judge: Judge, log: list[str]) -> None:
+        self.judge = judge
+        self.machines = judge.machines = cluster.machines
+        self.cluster = cluster
         self.commands = Commands(self.cluster, self.judge, self._say)
         self._log = log
         self._file: dict[str, Entry] = {}
-        self._backup: tuple[View, Any] | None = None
+        self._backup: tuple[StateBackup, Any] | None = None
         self._problems: list[Problem] | None = None  # None: the cluster is not at rest
 
     def _say(self, text: str) -> None:
         self._log.append(f"      {text}")
 
     async def begin(self) -> None:
-        await self.cluster.begin()
+        self.cluster.simulated.registry.push("backups:1", Program(exits_after_s=0.2))
         await self.cluster.api.services.create(BACKUPS)
         await asyncio.sleep(1)
 
@@ -82,9 +82,10 @@ class User:
     async def end(self) -> None:
         """Bring all machines back, and follow the remedies. Then all services have to run."""
         self._log.append("(the end: all machines are back)")
-        self._problems = None
         for machine in self.machines:
-            await self._bring_back(machine)
+            if not machine.is_connected:
+                self._problems = None
+                await self._bring_back(machine)
         for _ in range(REMEDIES_MAX):
             if not await self._follow_remedy():
                 return
@@ -92,7 +93,8 @@ class User:
             raise Broken("endless remedies", _shown(self._problems[0]))
 
     async def _rest(self) -> list[Problem]:
-        await asyncio.sleep(REST_S)
+        await self.cluster.rest(self._is_all_well)
+        self.cluster.raise_errors()
         problems = self.commands.why()
         self._problems = [problem for problem in problems if problem.kind != "node"]
         running = (str(one) for machine in self.machines for one in machine.running())
@@ -102,6 +104,10 @@ class User:
         self.judge.typed(self.commands.specs())
         self.judge.at_rest(problems)
         return self._problems
+
+    def _is_all_well(self) -> bool:
+        problems = (problem for problem in self.commands.why() if problem.kind != "node")
+        return not self.judge.not_running() and not any(problems)
 
     async def _refusable(self, work: Coroutine[Any, Any, None]) -> None:
         try:
@@ -151,7 +157,7 @@ class User:
             case ["volume-rm", "--node", volume, where]:
                 await run(["volume", "rm", "--node", self._node(where), volume_name(volume)])
             case ["volume-rm", volume, where]:
-                if (machine := self._machine(where)).is_on:
+                if (machine := self._machine(where)).host.is_on:
                     await run(["volume", "rm", volume_name(volume)], machine)
             case ["rm-down-nodes"]:
                 for node in self.cluster.store.view().find(Node):
@@ -160,11 +166,14 @@ class User:
             case ["elect"]:
                 await self.cluster.elect()
             case ["swarm-backup"]:
-                self._backup = self.cluster.store.view(), self.judge.remember()
+                backup = await state_backups.back_up(self.cluster.simulated)
+                self._backup = backup, self.judge.remember()
             case ["swarm-restore"]:
                 if self._backup is not None:
                     self.judge.went_back(*self._backup[1])
-                    await self.cluster.restore(self._backup[0])
+                    await state_backups.restore_on_drained_manager(
+                        self.cluster.simulated, self._backup[0]
+                    )
             case [verb, where]:
                 await self._on_machine(verb, self._machine(where))
             case _:
@@ -179,42 +188,47 @@ class User:
             case "node-rm":
                 await run(["node", "rm", "--force", self._node(machine.name)])
             case "prune":
-                if machine.is_on:
-                    await run(["volume", "prune", "--all"], machine)
+                if machine.host.is_on:
+                    await run(["volume", "prune", "--all", "--force"], machine)
             case "rm-set-aside":
-                if machine.is_on and (names := [name for name in machine.volumes if "." in name]):
+                if machine.host.is_on and (
+                    names := [name for name in machine.volumes if "." in name]
+                ):
                     await run(["volume", "rm", *names], machine)
             case "join-again":
                 await self.cluster.join_again(machine)
             case "away":
-                machine.is_cut_off = True
-                self.cluster.reconnect(machine)
+                machine.host.cut_off()
             case "off":
-                self._power_off(machine)
+                machine.host.power_off()
             case "lose-disk":
-                self._power_off(machine)
-                machine.incoming.clear()
-                while machine.volumes:
-                    self.judge.lost(*machine.volumes.popitem())
+                self._lose_volumes(machine)
                 await self._bring_back(machine)
             case "back":
                 await self._bring_back(machine)
             case "late":
-                machine.lag_s = LATE_S
+                machine.is_late = True
             case _:
                 raise ValueError(f"no such step: {verb}")
 
-    def _power_off(self, machine: Machine) -> None:
-        machine.is_on = False
-        machine.end_containers(TaskState.FAILED)
-        self.cluster.reconnect(machine)
+    def _lose_volumes(self, machine: Machine) -> None:
+        machine.host.power_off()
+        volumes = machine.volumes
+        for copy in volumes.values():
+            copy.remember()
+        shutil.rmtree(machine.volume_root)
+        machine.volume_root.mkdir()
+        for volume, copy in volumes.items():
+            self.judge.lost(volume, copy)
 
     async def _bring_back(self, machine: Machine) -> None:
-        if self.cluster.node_of(machine) is None:
-            await self.cluster.join_again(machine)
-        elif not machine.is_connected:
-            machine.is_on, machine.is_cut_off = True, False
-            self.cluster.reconnect(machine)
+        if self.cluster.node_of(machine) is not None:
+            machine.host.reconnect()
+            if not machine.host.is_on:
+                await machine.host.start()
+            if not machine.has_left:
+                return
+        await self.cluster.join_again(machine)
 
     def _in_other_terminal(self, words: Sequence[str]) -> None:
         self.cluster.in_term(self._refusable(self.commands.run(words)))
@@ -265,7 +279,9 @@ class User:
             return False
         problem = problems[0]
         self._say(f"following: {problem.remedy}")
-        if not (actions := remedies.first_way(problem)):
+        # Another worker takes the place of the drained manager, if there is one.
+        skipped = MANAGER if len(self._active_machines()) == len(self.machines) else ""
+        if not (actions := remedies.first_way(problem, skipped)):
             raise Broken("unclear remedy", _shown(problem))
         try:
             for action in actions:
@@ -295,19 +311,24 @@ class User:
                 self._file[key] = dataclasses.replace(self._file[key], label=action.words[1])
             flag = ("--label-add", "=".join(action.words))
             await self.commands.run(["service", "update", *flag, problem.name])
+        elif action.words == ("node", "activate", MANAGER):  # it has to stay without tasks
+            await self._provide_nodes()
         elif action.verb == "shoal":
             try:
                 await self._try_nodes(action.words, machine)
             except ShoalError:
                 if "NODE" not in action.words and "recover" not in action.words:
                     raise
-                for other in self.machines:  # the user has to provide a node that takes tasks
-                    await self._bring_back(other)
-                    await self._on_machine("activate", other)
-                await asyncio.sleep(LATE_S + 1)
+                await self._provide_nodes()
                 await self._try_nodes(action.words, machine)
             if action.words[0] == "service" and "--detach" not in action.words:
                 await asyncio.sleep(1)  # the command waits for the tasks
+
+    async def _provide_nodes(self) -> None:
+        for machine in self.machines:
+            await self._bring_back(machine)
+            await self._on_machine("activate", machine)
+        await asyncio.sleep(LATE_S + 1)
 
     async def _try_nodes(self, typed: Sequence[str], machine: Machine | None) -> None:
         *others, last = self._filled_in(typed)
@@ -325,14 +346,17 @@ class User:
         except TimeoutError:
             raise Broken("remedy hangs", " ".join(words)) from None
 
-    def _filled_in(self, words: Sequence[str]) -> list[Sequence[str]]:
-        """Return the commands to try in turn, if the remedy leaves the choice of a NODE."""
+    def _active_machines(self) -> list[str]:
         nodes = {m.name: self.cluster.node_of(m) for m in self.machines if m.is_connected}
-        fit = [
-            self._node(name)
+        return [
+            name
             for name, node in nodes.items()
             if node is not None and node.spec.availability is Availability.ACTIVE
         ]
+
+    def _filled_in(self, words: Sequence[str]) -> list[Sequence[str]]:
+        """Return the commands to try in turn, if the remedy leaves the choice of a NODE."""
+        fit = list(map(self._node, self._active_machines()))
         if "NODE" not in words or not fit:
             return [words]
         return [[node if word == "NODE" else word for word in words] for node in fit]

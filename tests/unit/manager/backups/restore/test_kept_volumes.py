@@ -1,54 +1,52 @@
 """Tests backups and restores of a stack's kept anonymous volumes."""
 
-import asyncio
 import contextlib
-from types import SimpleNamespace
 
 import pytest
 
 from common.errors import Conflict
-from common.model.backups import backup_version
-from common.protocol import backups as actions
-from common.protocol.backups import BackupResult
-from tests.support.finders.volume_finder.machines import Copy
-from tests.unit.manager.backups.repository import Nodes
+from common.model.backups import BackupPlanCreate, backup_version
+from manager.backups.restore.request import RestoreRequest
+from tests.support.cluster.backup_repository import BackupRepository
+from tests.unit.manager.backups.repository import KIT, error_of
 from tests.unit.manager.volume_operations.image_volumes import running_stacks
+
+pytestmark = pytest.mark.slow
 
 RANDOM = "5e" * 32
 
 
-class Repository(Nodes):
-    def __init__(self, cluster):
-        self._cluster = cluster
-        self._machines = {machine.node_id: machine for machine in cluster.machines}
-        on = {id: machine.volumes for id, machine in self._machines.items()}
-        super().__init__(SimpleNamespace(world=cluster, moves=cluster.moves, on=on), min(on))
+class Repository(BackupRepository):
+    """Each method returns the error, or ""."""
 
-    def _add(self, task, volume, content):
-        return super()._add(task, volume, content and frozenset(content.writes))
+    def __init__(self, cluster, patch):
+        super().__init__(patch)
+        self._leader = cluster.manager.leader_components
 
-    def _do(self, node_id, task):
-        if task.action != actions.RESTORE:
-            return super()._do(node_id, task)
-        machine = self._machines[node_id]
-        for one in task.volumes:
-            machine.volumes[one.name] = Copy(set(self.contents[one.snapshot.id]), one.stack)
-        self._cluster.volumes_changed(machine)
-        return BackupResult()
+    async def enable(self):
+        plan = BackupPlanCreate(kit=KIT, schedule="@yearly")
+        return await error_of(self._leader.plans.enable(plan))
+
+    async def run(self):
+        return await error_of(self._leader.backups.back_up((), ()))
+
+    async def restore(self, name, **wishes):
+        request = RestoreRequest(name=name, **wishes)
+        return await error_of(await self._leader.restores.restore(request, background=False))
 
 
 @contextlib.asynccontextmanager
-async def saved_shop(*, random_name="", expires=""):
+async def saved_shop(*, random_name="", expires=False):
     """Yield the stacks and the repository, whose backup of `shop` lacks the second row."""
     async with running_stacks() as stacks:
-        repository = Repository(stacks.cluster)
-        stacks.cluster.in_term(repository.backups.run())
-        await stacks.deploy("shop", random_name=random_name, expires=expires)
-        stacks.rows("shop").add(1)
-        assert await repository.enable(schedule="@yearly") == ""
-        assert await repository.run() == ""
-        stacks.rows("shop").add(2)
-        yield stacks, repository
+        with pytest.MonkeyPatch.context() as patch:
+            repository = Repository(stacks.cluster, patch)
+            await stacks.deploy("shop", random_name=random_name, expires=expires)
+            stacks.add_row("shop", 1)
+            assert await repository.enable() == ""
+            assert await repository.run() == ""
+            stacks.add_row("shop", 2)
+            yield stacks, repository
 
 
 @pytest.mark.parametrize("random_name", ["", RANDOM])
@@ -63,10 +61,10 @@ async def test_a_restore_brings_the_files_back_for_all_later_tasks(name, random_
 
 
 async def test_an_expiry_also_takes_the_files_from_before_a_restore():
-    async with saved_shop(expires="1h") as (stacks, repository):
+    async with saved_shop(expires=True) as (stacks, repository):
         assert await repository.restore("shop") == ""
         assert len(stacks.volumes()) == 2
-        await asyncio.sleep(2 * 3600)
+        await stacks.outlast_expiry()
         assert stacks.volumes() == []
 
 
@@ -79,7 +77,7 @@ async def test_staging_gets_the_files_whatever_the_volumes_are_named(random_name
             await stacks.run("stack rm staging")
             await stacks.deploy("staging")
         assert await repository.restore("staging", source="shop") == ""
-        await stacks.rest()
+        await stacks.cluster.settle()
         assert (stacks.rows("shop"), stacks.rows("staging")) == ({1, 2}, {1})
 
 
@@ -88,12 +86,12 @@ async def test_a_version_chooses_between_the_volumes_before_and_after_a_removal(
         first = backup_version(repository.snapshots[0].made_at)
         await stacks.run("stack rm shop")
         await stacks.deploy("shop")
-        stacks.rows("shop").add(3)
+        stacks.add_row("shop", 3)
         assert await repository.run() == ""
         second = backup_version(repository.snapshots[-1].made_at)
         for version, rows in ((first, {1}), (second, {3})):
             assert await repository.restore("shop", version=version) == ""
-            await stacks.rest()
+            await stacks.cluster.settle()
             assert stacks.rows("shop") == rows
 
 
@@ -103,7 +101,7 @@ async def test_the_backup_of_a_database_that_was_just_set_up_again_is_not_taken_
         first = backup_version(repository.snapshots[0].made_at)
         await stacks.run(f"stack rm {flags} shop")
         await stacks.deploy("shop")
-        stacks.rows("shop").add(3)
+        stacks.add_row("shop", 3)
         assert await repository.run() == ""
         await stacks.deploy("staging")
         for name, source in (("shop", ""), ("staging", "shop")):
@@ -118,5 +116,5 @@ async def test_a_stack_that_was_removed_gets_its_backup(flags):
         await stacks.deploy("shop")
         assert stacks.rows("shop") == set()
         assert await repository.restore("shop") == ""
-        await stacks.rest()
+        await stacks.cluster.settle()
         assert stacks.rows("shop") == {1}
