@@ -1,74 +1,104 @@
-"""A cluster for the real command line: the real API and loops, with nodes that obey at once."""
+"""Runs commands on the simulated cluster, lets it come to rest, and reads `shoal why`."""
 
 import asyncio
+import contextlib
 import datetime as dt
 import json
-import random
 import shlex
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Self
 
-from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
-from cli.main import shoal
-from common.ids import IdGenerator
 from common.model.base import Object
 from common.model.node import Node, NodeState
-from common.model.task import Task, TaskState, TaskStatus
-from manager.allocator.allocator import Allocator
-from manager.deployments.compose_rules import ComposeRules
-from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
-from manager.orchestrator.cron_jobs import CronJobs
-from manager.orchestrator.orchestrator import Orchestrator
-from manager.orchestrator.volume_home_reconciler import VolumeHomeReconciler
-from manager.scheduler.scheduler import Scheduler
-from manager.store.store import Tx
-from tests.support import build
-from tests.support.api_daemon import manager_on
-from tests.support.fakes.memory_proposer import START, memory_store
-from tests.support.simulation.loops import Loops
+from common.model.task import Task, TaskState
+from manager.store.store import Store
+from tests.support.cluster.cluster import simulated_cluster
+from tests.support.cluster.command import Result
+from tests.support.cluster.registry import Program
+from tests.support.cluster.shim import Process
+from tests.support.fakes.memory_proposer import LoopClock
 
-REST = dt.timedelta(seconds=40)  # the time that passes after each change
+REST_S = 40  # A crash loop, or an update that waits, gets this time after each change.
+COMPLETES = Program(exits_after_s=0)
 
 
 class Cluster:
-    """The nodes m1, m2 and m3. `outcome` returns the status that a task gets instead of running."""
+    """The manager m1 and `workers`. `program` says what a task does instead of working well."""
 
-    def __init__(self, daemon: Any, address: str) -> None:
-        self._daemon, self._address = daemon, address
-        self.now = START
+    def __init__(self, *workers: str) -> None:
+        self._workers = workers
+        self._resources = contextlib.AsyncExitStack()
+
+    async def __aenter__(self) -> Self:
+        await self.begin()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._resources.aclose()
 
     async def begin(self) -> None:
         """Replace the cluster by a new one, whose objects get the same ids each time."""
-        self.now, self.store, ids = START, memory_store(), IdGenerator(random.Random(1))
-        self._daemon.manager = manager_on(self.store, ids)
-        self.timeline = self._daemon.manager.history.timeline
-        self.outcome: Callable[[Task], TaskStatus | None] = lambda task: None
-        self.stops = True
-        loops = (
-            Orchestrator(ids),
-            ConstraintEnforcer(),
-            VolumeHomeReconciler(),
-            Allocator(),
-            Scheduler(stacks=ComposeRules()),
-        )
-        self._loops = Loops(self.store, CronJobs(), *loops)
-        nodes = (build.node(f"m{number}", index=number) for number in (1, 2, 3))
-        await self.put(build.cluster(waits_for_homes=True), *nodes)
+        await self._resources.aclose()
+        self.simulation = await self._resources.enter_async_context(simulated_cluster())
+        self.simulation.on_start = self._choose_program
+        self.program: Callable[[Task], Program | None] = lambda task: None
+        self.registry = self.simulation.registry
+        self.file = self.simulation.project / "compose.yaml"
+        await self.add_workers(*self._workers)
+
+    @property
+    def store(self) -> Store:
+        return self.simulation.manager.store
+
+    @property
+    def now(self) -> dt.datetime:
+        return LoopClock().now()
+
+    def node(self, name: str) -> Node:
+        [node] = (node for node in self.store.view().all(Node) if node.description.hostname == name)
+        return node
+
+    def host_of(self, task: Task) -> str:
+        node = self.store.view().get(Node, task.node_id)
+        return node.description.hostname if node else ""
+
+    async def add_workers(self, *names: str) -> None:
+        for name in names:
+            await self.simulation.add_machine(name)
+            result = await self.simulation.join(name)
+            assert result.exit_code == 0, result.output
 
     async def put(self, *objects: Object) -> None:
         await self.store.update(lambda tx: [tx.put(item) for item in objects])
-        await self._rest()
+        await self.rest()
 
-    async def describe(self, name: str, **description: Any) -> None:
-        node = self.store.view().get(Node, name)
-        await self.put(replace(node, description=replace(node.description, **description)))
+    async def describe(self, name: str, **fields: Any) -> None:
+        """Change what the machine `name` says about itself."""
+
+        def is_reported() -> bool:
+            description = self.node(name).description
+            return description == replace(description, **fields)
+
+        self.simulation[name].description |= fields
+        await self.simulation.until(is_reported)
+        await self.rest()
 
     async def power(self, name: str, *, on: bool) -> None:
-        node = self.store.view().get(Node, name)
-        state, since = (NodeState.READY, None) if on else (NodeState.DOWN, self.now)
-        await self.put(replace(node, status=replace(node.status, state=state, down_since=since)))
+        if on:
+            await self.simulation[name].start()
+        else:
+            self.simulation[name].power_off()
+        state = NodeState.READY if on else NodeState.DOWN
+        await self.simulation.until(lambda: self.node(name).status.state is state)
+        if awaited_until := self.node(name).status.awaited_until:  # its tasks stay so long
+            await self.wait((awaited_until - self.now).total_seconds())
+        await self.rest()
+
+    def ignore_stop_signals(self) -> None:
+        for process in self.simulation.running():
+            process.program = Program(stop_s=3600)
 
     async def attempt(self, line: str) -> Result:
         words = shlex.split(line)
@@ -76,58 +106,32 @@ class Cluster:
             words[2:2] = ["--detach", "--no-resolve-image"]
         elif words[:2] == ["service", "rollback"]:
             words[2:2] = ["--detach"]
-        invoke = asyncio.to_thread(CliRunner().invoke, shoal, ["-H", self._address, *words])  # noqa: TID251
-        async with asyncio.TaskGroup() as group:
-            running = group.create_task(invoke)
-            while not running.done():  # some commands wait for the loops
-                await asyncio.wait([running], timeout=0.05)
-                await self._loops.settle()
-        return running.result()
+        return await self.simulation.attempt("", *words)
 
-    async def run(self, *lines: str) -> Result:
-        """Run `shoal` with each of `lines`, and let the cluster come to rest after each."""
+    async def run(self, *lines: str, rest_s: float = REST_S) -> Result:
+        """Run `shoal` with each of `lines`, and let the cluster come to rest after each change."""
         for line in lines:
+            version = self.store.version
             result = await self.attempt(line)
-            assert result.exit_code == 0, (line, result.output, result.exception)
-            await self._rest()
+            assert result.exit_code == 0, (line, result.output)
+            if self.store.version != version:
+                await self.rest(rest_s)
         return result
 
     async def problems(self, name: str = "") -> list[dict[str, Any]]:
-        result = await self.attempt(f"why --format json {name}")
-        assert result.exit_code == 0, (result.output, result.exception)
-        return [json.loads(line) for line in result.stdout.splitlines()]
+        """Leave out the warning that three nodes have only one manager."""
+        result = await self.simulation.shoal(f"why --format json {name}")
+        problems = map(json.loads, result.stdout.splitlines())
+        lone_manager = ("managers", "warning")
+        return [each for each in problems if (each["Name"], each["Severity"]) != lone_manager]
 
     async def wait(self, seconds: float) -> None:
-        """Let exactly so much time pass."""
-        end = self.now + dt.timedelta(seconds=seconds)
-        await self._rest(end - self.now)
-        self.now = end
+        await asyncio.sleep(seconds)
 
-    async def _rest(self, time: dt.timedelta = REST) -> None:
-        end = self.now + time
-        while True:
-            await self._loops.settle()
-            if await self.store.update(self._report):
-                continue
-            due = min((loop.wake_at for loop in self._loops.loops if loop.wake_at), default=end)
-            if due >= end:
-                return
-            self.now = due
+    async def rest(self, most_s: float = REST_S) -> None:
+        await self.simulation.settle(deadline_s=most_s)
 
-    def _report(self, tx: Tx) -> bool:
-        for task in tx.find(Task):
-            node = tx.get(Node, task.node_id)
-            if not task.status.state.on_node or not node or node.status.state is NodeState.DOWN:
-                continue
-            status = TaskStatus(state=max(task.status.state, task.desired_state))
-            if not task.desired_state.to_run:
-                status = (
-                    replace(task.status, state=TaskState.SHUTDOWN) if self.stops else task.status
-                )
-            elif task.desired_state > TaskState.READY and task.status.state < TaskState.RUNNING:
-                status = self.outcome(task) or status
-            elif task.status.state is TaskState.RUNNING:
-                status = task.status  # the task of a job hangs
-            if status.state is not task.status.state:
-                tx.put(replace(task, status=replace(status, timestamp=self.now)))
-        return bool(tx.events)
+    def _choose_program(self, process: Process) -> None:
+        if task := self.store.view().get(Task, process.task_id):
+            is_job = task.desired_state is TaskState.COMPLETE
+            process.program = self.program(task) or (COMPLETES if is_job else process.program)

@@ -1,37 +1,48 @@
 """Causes problems in a simulated cluster, and reads their remedies."""
 
-import pytest
-from aiohttp.test_utils import TestServer
+import asyncio
 
-from common.model.task import TaskState, TaskStatus
-from node.api.app import make_app
-from tests.support.api_daemon import api_daemon
-from tests.support.fakes.memory_proposer import LoopClock
+import pytest
+
+from tests.support.cluster.registry import Program
 from tests.unit.manager.diagnosis.cluster import Cluster
 
 WEB = "service create --name web"
 # These commands only show something.
 SHOWING = ("why ", "service logs ", "service ps ", "volume homes", "top")
-MOVING = "volume move "  # needs real nodes: tests/integration/monitoring/test_remedies.py
+MOVING = "volume move "  # is run in tests/integration/monitoring/test_remedies.py
 
 
 @pytest.fixture
-async def cluster(tmp_path, monkeypatch):
-    async with api_daemon(tmp_path, monkeypatch) as daemon, TestServer(make_app(daemon)) as server:
-        cluster = Cluster(daemon, f"tcp://127.0.0.1:{server.port}")
-        monkeypatch.setattr(LoopClock, "now", lambda _: cluster.now)
-        await cluster.begin()
+async def cluster():
+    async with Cluster() as cluster:
         yield cluster
 
 
-def fails(error, when=lambda task: True, state=TaskState.FAILED):
-    """Return a step after which the tasks for which `when` is true end with `error`."""
+def _kill_for_memory(process):
+    asyncio.get_running_loop().call_soon(lambda: process.exit(137, oom=True))
+
+
+CRASH = Program(exits_after_s=0, exit_code=1)
+OUT_OF_MEMORY = Program(on_start=_kill_for_memory)
+HEALTH_CHECK = {"Test": ["CMD", "check"], "Interval": 10**9}
+
+
+def runs(program, when=lambda task: True):
+    """Return a step after which the new tasks for which `when` is true run `program`."""
 
     async def step(cluster):
-        cluster.outcome = lambda task: TaskStatus(state=state, err=error) if when(task) else None
-        await cluster.put()
+        cluster.program = lambda task: program if when(task) else None
 
     return step
+
+
+async def cured(cluster):
+    cluster.program = lambda task: None
+
+
+async def workers(cluster):
+    await cluster.add_workers("m2", "m3")
 
 
 def down(name):
@@ -42,11 +53,7 @@ def image(name):
     return lambda task: task.spec.container_spec.image.startswith(name)
 
 
-CURED = fails("", lambda task: False)
-
-
 async def cause(cluster, steps):
-    await cluster.begin()
     for step in steps:
         await (cluster.run(step) if isinstance(step, str) else step(cluster))
 

@@ -4,26 +4,28 @@ import datetime as dt
 
 import pytest
 
-from common.model.task import TaskState
+from tests.support.cluster.registry import Program
 from tests.unit.manager.diagnosis.situations import (
-    CURED,
+    CRASH,
     WEB,
     cause,
     cluster,
+    cured,
     down,
-    fails,
     image,
+    runs,
     said,
     ways,
+    workers,
 )
 
 __all__ = ["cluster"]
-pytestmark = pytest.mark.real_time  # the command line runs in a thread, and uses a socket
+pytestmark = pytest.mark.slow
 
 JOB = f"{WEB} --mode replicated-job --schedule '*/10 * * * *'"
 IN_STACK = "service create --label com.docker.stack.namespace=s"
-HANGS = fails("", state=TaskState.RUNNING)
-CRASHES = fails("task: non-zero exit (1)")
+HANGS = runs(Program())
+CRASHES = runs(CRASH)
 
 
 def minutes(count):
@@ -82,7 +84,10 @@ SITUATIONS = {
 async def test_each_way_out_ends_the_problem_of_a_job(cluster, name):
     steps, text, severity, count = SITUATIONS[name]
     for number in range(count):
-        await cause(cluster, [*steps, CURED])
+        if number:
+            await cluster.begin()
+            await cluster.wait(-cluster.now.timestamp() % 600 + 1)  # as far from the next run
+        await cause(cluster, [*steps, cured])
         [problem] = await cluster.problems("web")
         assert (problem["Text"], problem["Severity"]) == (text, severity)
         assert len(ways(problem)) == count, said(problem)
@@ -96,28 +101,29 @@ async def test_each_way_out_ends_the_problem_of_a_job(cluster, name):
 async def test_a_job_has_no_problem_before_its_first_run_nor_after_a_good_retry(cluster):
     await cause(cluster, [f"{JOB} --restart-delay 3m web:1"])
     assert await cluster.problems() == []
-    for step in (CRASHES, minutes(11), CURED, minutes(4)):
+    for step in (CRASHES, minutes(11), cured, minutes(4)):
         await step(cluster)
     assert await cluster.problems() == []
 
 
 async def test_a_problem_does_not_count_from_an_earlier_failure(cluster):
     pinned = f"{WEB} --constraint node.hostname==m2 web:1"
-    await cause(cluster, [CRASHES, pinned, minutes(2)])
+    await cause(cluster, [workers, CRASHES, pinned, minutes(2)])
     [problem] = await cluster.problems("web")
     assert age_s(cluster, problem) > 120
-    for step in (CURED, minutes(10), down("m2")):
+    for step in (cured, minutes(10), down("m2")):
         await step(cluster)
     await cluster.wait(12)
     [problem] = await cluster.problems("web")
-    assert (age_s(cluster, problem), problem["Tried"]) == (12, "")
+    down_s = (cluster.now - cluster.node("m2").status.down_since).total_seconds()
+    assert (age_s(cluster, problem), problem["Tried"]) == (pytest.approx(down_s, abs=0.1), "")
 
 
 async def test_the_failed_migration_comes_before_those_that_wait_for_it(cluster):
     await cause(
         cluster,
         [
-            fails("task: non-zero exit (1)", image("migrate")),
+            runs(CRASH, image("migrate")),
             f"{IN_STACK} --name a --depends-on b:healthy a:1",
             f"{IN_STACK} --name b --depends-on c:completed b:1",
             f"{IN_STACK} --name c --mode replicated-job --restart-condition none migrate:1",

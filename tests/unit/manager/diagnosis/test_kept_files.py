@@ -4,24 +4,21 @@ import json
 
 import pytest
 import yaml
-from aiohttp.test_utils import TestServer
 from msgspec.structs import replace
 
 from common.model.cluster import Cluster as ClusterObject
-from common.model.node import EngineDescription
 from common.model.service import Service
-from common.model.task import ContainerStatus, Task, TaskState, TaskStatus
+from common.model.task import Task, TaskState
 from common.release_versions import FLOOR
 from common.version import VERSION
 from common.volumes import anonymous_volumes
 from manager.api import admission
 from manager.specs import defaults, local_volumes, update_order
-from node.api.app import make_app
-from tests.support.api_daemon import api_daemon
-from tests.support.fakes.memory_proposer import LoopClock
+from tests.support.cluster.registry import Program
 from tests.unit.manager.diagnosis.cluster import Cluster
-
-pytestmark = pytest.mark.real_time  # the command line runs in a thread, and uses a socket
+from tests.unit.manager.diagnosis.situations import (
+    HEALTH_CHECK,
+)
 
 DATA = "/var/lib/postgresql/data"
 DECLARED = {
@@ -31,25 +28,10 @@ DECLARED = {
     "ledger:2": (),
     "redis:7": ("/data",),
     "kafka:4": (),
-    "site:1": ("/code",),
 }
 STATEFUL = "deploy: {labels: {shoal.stateful: 'on'}}"
 ROUTED = "deploy: {labels: {shoal.route: 'a.example.com:80'}}"
 START_FIRST = "deploy: {update_config: {order: start-first}}"
-
-
-def runs(task):
-    """Report what a node would, which names new volumes after their task."""
-    container = task.spec.container_spec
-    paths = DECLARED.get(container.image, ())  # the proxy has none
-    given = anonymous_volumes.given_names(container)
-    kept = [path for path in paths if path != "/code"]
-    return TaskStatus(
-        state=TaskState.RUNNING,
-        container_status=ContainerStatus(),
-        image_volumes=paths,
-        anonymous_volumes={path: given.get(path, f"of-{task.id}") for path in kept},
-    )
 
 
 class Stacks(Cluster):
@@ -59,8 +41,20 @@ class Stacks(Cluster):
         result = await self.attempt(
             f"stack deploy -d --resolve-image never {flags} -f {self.file} s"
         )
-        await self.wait(40)
+        await self.rest()
         return result
+
+    async def deploy_on_m2(self, text):
+        """Start the task on a node that can fail, while it is free to go to another."""
+        await self.add_workers("m2")
+        await self.run("node update --availability pause m1")
+        await self.deploy(text)
+        await self.run("node activate m1")
+
+    def mounted(self):
+        """Return the names of the volumes that the container really has, by path."""
+        [process] = self.simulation.running("s_db")
+        return {mount.destination: mount.name for mount in process.record.mounts}
 
     def task(self):
         [task] = (one for one in self.store.view().find(Task) if one.desired_state.to_run)
@@ -75,42 +69,34 @@ class Stacks(Cluster):
 
     async def remove(self):
         await self.run("service rm s_db")
-        # This cluster has no reaper.
-        gone = [*self.store.view().find(Task), *self.store.view().find(Service)]
-        await self.store.update(lambda tx: [tx.delete(type(one), one.id) for one in gone])
-
-    async def install(self, release):
-        for name in ("m1", "m2", "m3"):
-            await self.describe(name, engine=EngineDescription(engine_version=release))
 
 
 @pytest.fixture
-async def cluster(tmp_path, monkeypatch):
-    async with api_daemon(tmp_path, monkeypatch) as daemon, TestServer(make_app(daemon)) as server:
-        cluster = Stacks(daemon, f"tcp://127.0.0.1:{server.port}")
-        monkeypatch.setattr(LoopClock, "now", lambda _: cluster.now)
-        await cluster.begin()
-        await cluster.install(VERSION)
-        cluster.outcome, cluster.file = runs, tmp_path / "compose.yaml"
+async def cluster():
+    async with Stacks() as cluster:
+        for name, paths in DECLARED.items():
+            cluster.registry.push(name, volumes=paths)
+        cluster.registry.push("site:1", volumes=("/code",), files={"/code/index.php": "<?php"})
         yield cluster
 
 
 async def test_an_images_volume_outlasts_a_release_without_it_and_a_lost_node(cluster):
-    await cluster.deploy(f"{{image: 'ledger:1', {STATEFUL}}}")
+    await cluster.deploy_on_m2(f"{{image: 'ledger:1', {STATEFUL}}}")
     first = cluster.task()
-    assert cluster.volumes() == {"/store": f"of-{first.id}"}
+    volume = cluster.mounted()["/store"]
+    assert cluster.volumes() == {"/store": volume}
     assert "/store" not in (await cluster.deploy(f"{{image: 'ledger:1', {STATEFUL}}}")).stderr
     assert cluster.task().id == first.id
 
     await cluster.deploy(f"{{image: 'ledger:2', {STATEFUL}}}")
     assert not local_volumes.volume_record_names(cluster.service())
     await cluster.run("service rollback s_db")
-    assert cluster.volumes() == {"/store": f"of-{first.id}"}
+    assert cluster.volumes() == {"/store": volume}
 
-    await cluster.power(first.node_id, on=False)
+    await cluster.power("m2", on=False)
     assert not cluster.task().node_id
-    assert f"of-{first.id}" in str(await cluster.problems("s"))
-    await cluster.power(first.node_id, on=True)
+    assert volume in str(await cluster.problems("s"))
+    await cluster.power("m2", on=True)
     assert cluster.task().node_id == first.node_id
 
 
@@ -125,15 +111,16 @@ async def test_the_volume_of_a_running_task_is_kept_after_an_upgrade(cluster):
         earlier.setattr("manager.queries.kept_files.stays_with_files", lambda _: False)
         await cluster.deploy("image: 'postgres:17'")
         first = cluster.task()
+        volume = cluster.mounted()[DATA]
         assert not cluster.volumes()
         assert "loses the files" in str(await cluster.problems("s"))
 
     await work_as(VERSION)
-    assert cluster.volumes() == {DATA: f"of-{first.id}"}
+    assert cluster.volumes() == {DATA: volume}
     assert "loses the files" not in str(await cluster.problems("s"))
     await cluster.deploy("{image: 'postgres:17', environment: {A: b}}")
     assert cluster.task().id != first.id
-    assert cluster.volumes() == {DATA: f"of-{first.id}"}
+    assert cluster.volumes() == {DATA: volume}
 
 
 async def test_only_one_replica_has_the_volume_after_scaling_up(cluster):
@@ -151,7 +138,7 @@ async def test_only_one_replica_has_the_volume_after_scaling_up(cluster):
 async def test_scaling_up_says_which_replica_keeps_the_files(cluster, labels, advises_a_name):
     await cluster.deploy(f"{{image: 'ledger:1', {labels}}}")
     result = await cluster.attempt("service scale -d s_db=2")
-    assert result.exit_code == 0, result.exception
+    assert result.exit_code == 0, result.output
     [warning] = (line for line in result.stderr.splitlines() if " in /store " in line)
     assert "keeps the files in /store only for replica 1" in warning
     assert ("db-store:/store" in warning) is advises_a_name
@@ -171,7 +158,7 @@ async def test_a_database_is_guarded_as_on_a_named_volume(cluster, text, said):
     first = cluster.task()
     result = await cluster.deploy(text)
     assert result.exit_code != 0
-    assert said in str(result.exception)
+    assert said in result.stderr
     assert cluster.task().id == first.id
 
 
@@ -191,12 +178,12 @@ async def test_a_database_is_guarded_as_on_a_named_volume(cluster, text, said):
     ],
 )
 async def test_only_a_task_with_data_waits_for_its_node(cluster, text, waits):
-    await cluster.deploy(text)
+    await cluster.deploy_on_m2(text)
     node = cluster.task().node_id
-    await cluster.power(node, on=False)
+    await cluster.power("m2", on=False)
     assert bool(cluster.task().node_id) is not waits
-    assert (f"waits for {node}" in str(await cluster.problems("s"))) is waits
-    await cluster.power(node, on=True)
+    assert ("waits for m2" in str(await cluster.problems("s"))) is waits
+    await cluster.power("m2", on=True)
     assert (cluster.task().node_id == node) is waits
 
 
@@ -250,7 +237,7 @@ async def test_a_database_gets_no_empty_second_server(cluster):
     deployed = await cluster.deploy("{image: 'postgres:17', deploy: {replicas: 2}}")
     for result in (scaled, deployed):
         assert result.exit_code != 0
-        said = f"{result.exception}{result.stderr}"
+        said = result.stderr
         assert f"cannot have several replicas: its data is in volume {volume} on " in said
     assert cluster.task().id == first.id
 
@@ -264,29 +251,28 @@ async def test_a_database_gets_no_empty_second_server(cluster):
     ],
 )
 async def test_servers_that_are_meant_to_have_their_own_data_are_scaled(cluster, before, after):
+    await cluster.add_workers("m2")
     for deploy in (before, after):
         result = await cluster.deploy(f"{{image: 'postgres:17', deploy: {{{deploy}}}}}")
-        assert result.exit_code == 0, result.exception
+        assert result.exit_code == 0, result.output
 
 
 async def test_an_app_serves_beside_its_successor_in_an_update_and_a_drain(cluster):
     def wanted():
         return [task for task in cluster.store.view().find(Task) if task.desired_state.to_run]
 
-    await cluster.deploy(f"{{image: 'ledger:1', {START_FIRST}}}")
+    check = HEALTH_CHECK | {"StartPeriod": 60 * 10**9}
+    cluster.registry.push("ledger:1", Program(boot_s=3), volumes=("/store",), Healthcheck=check)
+    await cluster.deploy_on_m2(f"{{image: 'ledger:1', {START_FIRST}}}")
     first, volumes = cluster.task(), cluster.volumes()
-    cluster.outcome = lambda task: TaskStatus(state=TaskState.STARTING)
-    await cluster.run("service update --env-add A=b s_db")
+    await cluster.run("service update --env-add A=b s_db", rest_s=2)
     assert [task.node_id for task in wanted()] == [first.node_id] * 2
-    cluster.outcome = runs
     await cluster.wait(40)
     assert cluster.task().id != first.id
     assert cluster.volumes() == volumes
 
-    cluster.outcome = lambda task: TaskStatus(state=TaskState.STARTING)
-    await cluster.run(f"node update --availability drain {first.node_id}")
+    await cluster.run(f"node update --availability drain {first.node_id}", rest_s=2)
     assert sorted(task.status.state for task in wanted()) == [TaskState.STARTING, TaskState.RUNNING]
-    cluster.outcome = runs
     await cluster.wait(40)
     assert cluster.task().node_id != first.node_id
 
@@ -305,8 +291,9 @@ async def test_the_deployment_after_a_removal_says_how_to_mount_the_old_volume(
     cluster, starts_empty
 ):
     text = f"{{image: 'ledger:1', {STATEFUL}}}"
+    await cluster.add_workers("m2")
     assert "its removal" not in (await cluster.deploy(text)).stderr
-    old, node = cluster.volumes()["/store"], cluster.task().node_id
+    old, node = cluster.volumes()["/store"], cluster.host_of(cluster.task())
     await cluster.remove()
     if starts_empty:
         said = (await cluster.deploy(text)).stderr
@@ -316,16 +303,16 @@ async def test_the_deployment_after_a_removal_says_how_to_mount_the_old_volume(
         assert "its removal" not in (await cluster.deploy(text)).stderr
     mounted = f"{{image: 'ledger:1', volumes: ['{old}:/store'], {STATEFUL}}}"
     result = await cluster.deploy(mounted, volumes={old: {"external": True}})
-    assert result.exit_code == 0, result.exception
+    assert result.exit_code == 0, result.output
     assert "its removal" not in result.stderr
     assert [mount.source for mount in cluster.task().spec.container_spec.mounts] == [old]
-    assert cluster.task().node_id == node
+    assert cluster.host_of(cluster.task()) == node
 
 
 async def test_an_app_gets_a_named_volume_in_place_of_its_images(cluster):
     await cluster.deploy("image: 'ledger:1'")
     result = await cluster.deploy("{image: 'ledger:1', volumes: ['/srv/new:/store']}")
-    assert result.exit_code == 0, result.exception
+    assert result.exit_code == 0, result.output
 
 
 async def test_a_volume_that_its_node_renews_is_named_as_lost(cluster):
@@ -335,8 +322,8 @@ async def test_a_volume_that_its_node_renews_is_named_as_lost(cluster):
 
 
 async def test_the_label_ends_the_wait_for_a_containers_own_files(cluster):
-    await cluster.deploy("image: 'kafka:4'")
-    await cluster.power(cluster.task().node_id, on=False)
+    await cluster.deploy_on_m2("image: 'kafka:4'")
+    await cluster.power("m2", on=False)
     assert "shoal.volumes=anywhere" in cluster.task().status.err
     await cluster.run("service update --label-add shoal.volumes=anywhere s_db")
     assert cluster.task().status.state is TaskState.RUNNING
@@ -344,7 +331,9 @@ async def test_the_label_ends_the_wait_for_a_containers_own_files(cluster):
 
 async def test_services_of_other_clients_keep_nothing(cluster):
     stack = "--label com.docker.stack.namespace=s"
-    await cluster.run(f"service create --name s_db {stack} postgres:17")
+    await cluster.add_workers("m2")
+    await cluster.run("node update --availability pause m1")
+    await cluster.run(f"service create --name s_db {stack} postgres:17", "node activate m1")
     assert not cluster.volumes()
-    await cluster.power(cluster.task().node_id, on=False)
+    await cluster.power("m2", on=False)
     assert cluster.task().status.state is TaskState.RUNNING

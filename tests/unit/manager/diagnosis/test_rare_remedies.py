@@ -4,12 +4,24 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.service import Service
-from common.model.task import TaskState
-from tests.unit.manager.diagnosis.situations import CURED, WEB, cause, cluster, fails, image, ways
+from tests.support.cluster.registry import Program
+from tests.unit.manager.diagnosis.cluster import COMPLETES
+from tests.unit.manager.diagnosis.situations import (
+    CRASH,
+    HEALTH_CHECK,
+    WEB,
+    cause,
+    cluster,
+    cured,
+    image,
+    runs,
+    ways,
+    workers,
+)
 
 __all__ = ["cluster"]
 
-pytestmark = pytest.mark.real_time  # the command line runs in a thread, and uses a socket
+pytestmark = pytest.mark.slow
 
 ROUTED = f"{WEB} --label shoal.route=shop.example.com:80"
 ONLY_ONE_FITS = "--constraint node.hostname==m1 --reserve-cpu 3"
@@ -21,12 +33,16 @@ async def label_of_an_earlier_release(cluster):
     await cluster.put(replace(web, spec=replace(web.spec, labels=labels)))
 
 
+async def image_is_unhealthy(cluster):
+    cluster.registry.push("web:1", Program(is_healthy=False), Healthcheck=HEALTH_CHECK)
+
+
 # A part of the command -> the steps after which `why web` advises it
 SITUATIONS = {
     "--restart-condition any": [
-        fails("", image("web"), TaskState.COMPLETE),
+        runs(COMPLETES),
         f"{WEB} -p 80:80 --restart-condition on-failure web:1",
-        CURED,
+        cured,
     ],
     "--rollback-order stop-first": [
         f"{WEB} {ONLY_ONE_FITS} --rollback-order start-first web:1",
@@ -34,9 +50,7 @@ SITUATIONS = {
         "service rollback web",
     ],
     "--no-healthcheck": [
-        fails(
-            "task: unhealthy container", lambda task: task.spec.container_spec.healthcheck is None
-        ),
+        image_is_unhealthy,
         f"{WEB} web:1",
     ],
     "certificate disable": [f"{ROUTED} web:1"],
@@ -61,7 +75,7 @@ async def test_a_port_that_is_not_needed_is_removed(cluster):
 
 async def test_an_absent_volume_comes_before_what_no_update_can_end_without_it(cluster):
     data = "--constraint node.hostname==m3 --mount type=volume,source=data,target=/data"
-    steps = [fails("task: non-zero exit (1)", image("app")), "service create --name app app:1"]
-    await cause(cluster, [*steps, f"{WEB} {data} web:1"])
+    steps = [runs(CRASH, image("app")), "service create --name app app:1"]
+    await cause(cluster, [workers, *steps, f"{WEB} {data} web:1"])
     await cluster.power("m3", on=False)
     assert [problem["Name"] for problem in await cluster.problems()] == ["m3", "web", "app"]

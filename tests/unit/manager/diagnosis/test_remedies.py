@@ -5,30 +5,73 @@ import pytest
 from msgspec.structs import replace
 
 from common import generic_resources
-from common.model.node import Availability, EngineDescription, EnginePlugin, Node, VolumeInventory
-from common.model.task import Platform, TaskState
+from common.model.node import Availability, EngineDescription, EnginePlugin
+from common.model.task import Platform, Task, TaskState
 from manager.diagnosis.placement_advice import ADVISERS
 from manager.history.timeline import TimelineEntry
 from manager.scheduler.filters import FilterKind
 from tests.support import build
+from tests.support.cluster.registry import Program
+from tests.unit.manager.diagnosis.cluster import Cluster
 from tests.unit.manager.diagnosis.situations import (
-    CURED,
+    CRASH,
+    OUT_OF_MEMORY,
     WEB,
     cause,
-    cluster,
+    cured,
     down,
-    fails,
     image,
+    runs,
     said,
     ways,
 )
-
-__all__ = ["cluster"]
-
-pytestmark = pytest.mark.real_time  # the command line runs in a thread, and uses a socket
+from worker.agent.executor import EngineExecutor
+from worker.runtime.shim_client import ShimError
 
 DB = "service create --name db"
 DATA = "--mount type=volume,source=data,target=/data"
+
+
+@pytest.fixture
+async def cluster(monkeypatch):
+    for name in ("pull", "create", "wait_dependencies"):
+        step = getattr(EngineExecutor, name)
+        monkeypatch.setattr(EngineExecutor, name, without_volumes_of_plugins(step))
+    async with Cluster("m2", "m3") as cluster:
+        yield cluster
+
+
+def without_volumes_of_plugins(step):
+    """Let a node start the task anyway, because simulated machines only claim to have plugins."""
+
+    def needs_plugin(mount):
+        options = mount.volume_options
+        return mount.type == "cluster" or (options and options.driver_config)
+
+    def changed_step(executor, task):
+        container = task.spec.container_spec
+        if any(map(needs_plugin, container.mounts)):
+            spec = replace(task.spec, container_spec=replace(container, mounts=()))
+            task = replace(task, spec=spec, volumes=())
+        return step(executor, task)
+
+    return changed_step
+
+
+async def image_is_missing(cluster):
+    cluster.registry.remove("denied:1")
+
+
+async def port_is_taken(cluster):
+    def program(task):
+        if task.ports[0].published_port:
+            raise ShimError("port 80: address already in use", 128)
+
+    cluster.program = program
+
+
+async def crashes_on_m2(cluster):
+    cluster.program = lambda task: CRASH if cluster.host_of(task) == "m2" else None
 
 
 def put(*objects):
@@ -45,8 +88,9 @@ GPU = replace(
 )
 JSON_ONLY = EngineDescription(plugins=(EnginePlugin(type="Log", name="json-file"),))
 ON_M1 = "--constraint node.hostname==m1"
+ON_M2 = "--constraint node.hostname==m2"
 CLUSTER_VOLUME = "--mount type=cluster,source=data,target=/data"
-PLUGGED = put(build.node("m1", zone="a", index=1))
+PLUGGED = describe("m1", csi_info=build.node("m1", zone="a").description.csi_info)
 
 # Name -> the steps that cause a problem of `web`, words of its explanation, and the number of its
 # ways out that consist of commands.
@@ -119,7 +163,10 @@ SITUATIONS = {
         2,
     ),
     "host port": (
-        [f"{WEB} --replicas 4 -p mode=host,published=80,target=8080 web:1"],
+        [
+            runs(Program(ports=(8080,))),
+            f"{WEB} --replicas 4 -p mode=host,published=80,target=8080 web:1",
+        ],
         "80/tcp on m1 by web",
         2,
     ),
@@ -168,7 +215,7 @@ SITUATIONS = {
     ),
     "dependency whose own dependency fails": (
         [
-            fails("task: non-zero exit (1)", image("db")),
+            runs(CRASH, image("db")),
             f"{DB} db:1",
             "service create --name api --depends-on db:healthy api:1",
             f"{WEB} --depends-on api web:1",
@@ -183,8 +230,8 @@ SITUATIONS = {
     ),
     "out of memory": (
         [
-            fails(
-                "task: non-zero exit (137): out of memory",
+            runs(
+                OUT_OF_MEMORY,
                 lambda task: task.spec.resources.limits.memory_bytes < 100 << 20,
             ),
             f"{WEB} --limit-memory 64M web:1",
@@ -194,22 +241,16 @@ SITUATIONS = {
     ),
     "slow start": (
         [
-            fails(
-                "task: unhealthy container: out of memory",
-                lambda task: task.spec.container_spec.healthcheck.start_period < 100 * 10**9,
-            ),
-            f"{WEB} --health-cmd true --health-start-period 60s web:1",
+            runs(Program(boot_s=100)),
+            f"{WEB} --health-cmd true --health-interval 5s --health-start-period 60s web:1",
+            lambda cluster: cluster.wait(72),
         ],
         "120s",
         1,
     ),
     "port of another program": (
         [
-            fails(
-                "port 80: address already in use",
-                lambda task: task.ports[0].published_port,
-                TaskState.REJECTED,
-            ),
+            port_is_taken,
             f"{WEB} {ON_M1} -p mode=host,published=80,target=80 web:1",
         ],
         "has the port on m1",
@@ -217,28 +258,29 @@ SITUATIONS = {
     ),
     "wrong image": (
         [
-            fails("denied:1 was not found: manifest unknown", image("denied"), TaskState.REJECTED),
+            image_is_missing,
             f"{WEB} denied:1",
         ],
         "correct the image's name",
         1,
     ),
     "no attempt left": (
-        [fails("task: non-zero exit (1)"), f"{WEB} --restart-max-attempts 1 web:1", CURED],
+        [runs(CRASH), f"{WEB} --restart-max-attempts 1 web:1", cured],
         "start it again",
         1,
     ),
     "long restart delay": (
-        [fails("task: non-zero exit (1)"), f"{WEB} --restart-delay 1h web:1", CURED],
+        [runs(CRASH), f"{WEB} --restart-delay 1h web:1", cured],
         "restart delay of 3600 s",
         1,
     ),
     "paused update": (
         [
             f"{WEB} --replicas 2 web:1",
-            fails("task: non-zero exit (1)", image("web:2")),
+            runs(CRASH, image("web:2")),
             "service update --image web:2 web",
-            CURED,
+            cured,
+            lambda cluster: cluster.wait(40),
         ],
         "its update is paused",
         2,
@@ -263,18 +305,18 @@ SITUATIONS = {
     ),
     "global service without attempts": (
         [
-            fails("task: non-zero exit (1)"),
+            runs(CRASH),
             f"{WEB} --mode global --restart-condition none web:1",
-            CURED,
+            cured,
         ],
         "start it again",
         1,
     ),
     "global service without attempts on one node": (
         [
-            fails("task: non-zero exit (1)", lambda task: task.node_id == "m2"),
+            crashes_on_m2,
             f"{WEB} --mode global --restart-max-attempts 1 web:1",
-            CURED,
+            cured,
         ],
         "2 of 3 tasks running | the last task that failed, on m2",
         1,
@@ -298,9 +340,9 @@ SITUATIONS = {
     ),
     "failed job": (
         [
-            fails("task: non-zero exit (1)"),
+            runs(CRASH),
             f"{WEB} --mode replicated-job --restart-condition none web:1",
-            CURED,
+            cured,
         ],
         "its last run has failed | the last task that failed, on m",
         1,
@@ -322,6 +364,12 @@ SITUATIONS = {
 }
 
 
+def have_booted(cluster):
+    return all(
+        task.status.state is not TaskState.STARTING for task in cluster.store.view().all(Task)
+    )
+
+
 @pytest.mark.parametrize("name", SITUATIONS)
 async def test_each_way_out_ends_the_problem(cluster, name):
     steps, words, count = SITUATIONS[name]
@@ -331,8 +379,10 @@ async def test_each_way_out_ends_the_problem(cluster, name):
     assert len(ways(problem)) == count, said(problem)
     for number, way in enumerate(ways(problem)):
         if number:
+            await cluster.begin()
             await cause(cluster, steps)
         await cluster.run(*(line.replace("IMAGE", "web:1") for line in way))
+        await cluster.simulation.until(lambda: have_booted(cluster))
         assert await cluster.problems("web") == [], way
 
 
@@ -344,9 +394,9 @@ ARM = Platform(os="linux", architecture="arm64")
 # What has to be done on a machine: the steps, words of the remedy, and the machine's new report
 ON_MACHINES = {
     "down": (
-        [down("m1"), f"{WEB} {ON_M1} web:1"],
-        "m1 would fit, but is down | start m1;",
-        lambda cluster: cluster.power("m1", on=True),
+        [down("m2"), f"{WEB} {ON_M2} web:1"],
+        "m2 would fit, but is down | start m2;",
+        lambda cluster: cluster.power("m2", on=True),
     ),
     "rights": (
         [f"{WEB} --privileged on web:1"],
@@ -403,7 +453,7 @@ async def test_mistyped_labels_are_reported_at_once_and_until_they_are_corrected
     [problem] = await cluster.problems()
     assert (problem["Name"], problem["Severity"], len(problem["Reasons"])) == ("m2", "warning", 2)
     assert (await cluster.run(*ways(problem)[0])).stderr == ""
-    assert cluster.store.view().get(Node, "m2").spec.labels == {"db": "1", "a": "b"}
+    assert cluster.node("m2").spec.labels == {"db": "1", "a": "b"}
     assert await cluster.problems() == []
 
 
@@ -419,29 +469,27 @@ async def test_no_remedy_changes_a_label_that_keeps_a_task_on_its_node(cluster):
 
 @pytest.mark.parametrize("mode", ["replicated", "global"])
 async def test_a_node_is_to_be_removed_only_if_no_files_go_with_it(cluster, mode):
-    await cluster.run(f"{WEB} --mode {mode} {ON_M1} {DATA} web:1")
-    m1 = cluster.store.view().get(Node, "m1")
-    await cluster.put(replace(m1, volumes=VolumeInventory(plain=("data",))))
-    for name in ("m1", "m2"):
+    await cluster.run(f"{WEB} --mode {mode} {ON_M2} {DATA} web:1")
+    for name in ("m2", "m3"):
         await cluster.power(name, on=False)
     found = {problem["Name"]: problem for problem in await cluster.problems()}
-    assert found["m1"]["Reasons"] == ["it has the only files of data"]
-    assert ways(found["m1"]) == []
+    assert found["m2"]["Reasons"] == ["heartbeat failure", "it has the only files of data"]
+    assert ways(found["m2"]) == []
     assert "--constraint-rm" not in found["web"]["Remedy"]
-    await cluster.run(*ways(found["m2"])[0], "volume homes")
-    assert "m2" not in [problem["Name"] for problem in await cluster.problems()]
+    await cluster.run(*ways(found["m3"])[0], "volume homes")
+    assert "m3" not in [problem["Name"] for problem in await cluster.problems()]
 
 
 async def test_a_lost_volume_is_named_while_its_service_waits_for_another(cluster):
-    await cluster.run(f"{DB} {ON_M1} db:1", f"{WEB} {ON_M1} {DATA} --depends-on db:healthy web:1")
-    await cluster.power("m1", on=False)
+    await cluster.run(f"{DB} {ON_M2} db:1", f"{WEB} {ON_M2} {DATA} --depends-on db:healthy web:1")
+    await cluster.power("m2", on=False)
     texts = [one["Text"] for one in await cluster.problems() if one["Name"] == "web"]
-    assert "waits for m1, which is down and has its volume data" in texts
+    assert "waits for m2, which is down and has its volume data" in texts
 
 
 async def test_a_starting_database_and_those_that_wait_for_it_are_no_errors(cluster):
-    starting = fails("", image("db"), TaskState.STARTING)
-    await cause(cluster, [starting, f"{DB} db:1", f"{WEB} --depends-on db:healthy web:1"])
+    cluster.registry.push("db:1", Program(boot_s=60), Healthcheck={"Test": ["CMD", "check"]})
+    await cause(cluster, [f"{DB} db:1", f"{WEB} --depends-on db:healthy web:1"])
     found = {problem["Name"]: problem for problem in await cluster.problems()}
     assert [problem["Severity"] for problem in found.values()] == ["warning", "warning"]
     assert "starting on m1: it counts as running when its health check" in said(found["db"])
@@ -454,8 +502,8 @@ async def test_a_starting_database_and_those_that_wait_for_it_are_no_errors(clus
 )
 async def test_waiting_for_the_earlier_task_is_no_error(cluster, flags, words):
     await cluster.run(f"{WEB} {ON_M1} {flags} web:1")
-    cluster.stops = False
-    await cluster.run("service update --force web")
+    cluster.ignore_stop_signals()
+    await cluster.run("service update --force web", rest_s=5)
     [problem] = await cluster.problems()
     assert (problem["Severity"], ways(problem)) == ("warning", [])
     assert words in said(problem)
@@ -475,7 +523,7 @@ async def test_a_service_that_a_long_diagnosis_leaves_out_gets_its_advice_by_nam
     ("flags", "warns"),
     [
         ("", True),
-        ("--mount type=bind,source=/etc/web,target=/etc/web,readonly", True),
+        ("--mount type=bind,source=/etc,target=/etc/web,readonly", True),
         ("--mount type=bind,source=/srv,target=/srv", False),
         (DATA, False),
         (ON_M1, False),
@@ -509,14 +557,15 @@ async def test_why_takes_a_service_a_stack_or_a_node(cluster):
     assert await names("shop") == ["shop_db", "shop_web"]
     assert await names("m3") == ["m3", "shop_db"]
     assert await names("web") == ["web"]
-    assert (await cluster.run("why m2")).stdout == "m2 has no problems.\n"
+    assert (await cluster.run("why m2")).stdout.startswith("m2 has no problems.\n")
     entry = {"At": cluster.now, "FirstAt": cluster.now, "Index": 1, "Severity": "error"}
-    entry |= {"Kind": "service", "ID": "x", "Name": "api", "Text": "a task failed", "NodeID": "m2"}
-    cluster.timeline.load([msgspec.convert(entry, TimelineEntry)])
+    entry |= {"Kind": "service", "ID": "x", "Name": "api", "Text": "a task failed"}
+    entry["NodeID"] = cluster.node("m2").id
+    cluster.simulation.manager.history.timeline.load([msgspec.convert(entry, TimelineEntry)])
     assert (await cluster.run("why m2")).stdout.endswith("api: a task failed\n")
     assert "api" not in (await cluster.run("why shop")).stdout
     unknown = await cluster.attempt("why nix")
-    assert "no service, stack or node nix" in str(unknown.exception)
+    assert "no service, stack or node nix" in unknown.stderr
 
 
 async def test_a_global_service_lacks_no_task_on_a_drained_node(cluster):

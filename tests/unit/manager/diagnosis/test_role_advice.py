@@ -6,11 +6,17 @@ from common.model.access_control import AccessRole, Caller
 from common.model.caller_context import acting_as
 from manager.diagnosis.checks import run_checks
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
-from tests.unit.manager.diagnosis.situations import WEB, cause, cluster, fails, image
+from tests.unit.manager.diagnosis.situations import (
+    CRASH,
+    WEB,
+    cause,
+    cluster,
+    image,
+    runs,
+)
 
 __all__ = ["cluster"]
 
-pytestmark = pytest.mark.real_time  # the command line runs in a thread, and uses a socket
 
 ASK = "ask an admin to run: "
 
@@ -33,5 +39,5 @@ async def test_only_what_would_be_refused_is_left_to_an_admin(cluster, role, for
 
 
 async def test_each_role_reads_logs_itself(cluster):
-    await cause(cluster, [fails("task: non-zero exit (1)", image("web")), f"{WEB} web:1"])
+    await cause(cluster, [runs(CRASH, image("web")), f"{WEB} web:1"])
     assert remedy(cluster, AccessRole.VIEW) == remedy(cluster, AccessRole.ADMIN)

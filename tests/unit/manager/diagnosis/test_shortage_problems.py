@@ -1,6 +1,5 @@
 """Lets nodes report shortages, and reads `shoal why` and `shoal incidents`."""
 
-import asyncio
 import datetime as dt
 import json
 import random
@@ -12,7 +11,6 @@ from msgspec.structs import replace
 from common.ids import IdGenerator
 from common.model.access_control import AccessRole, Caller
 from common.model.alert import Consumer, Incident, IncidentKind, Shortage, ShortageKind
-from common.model.cluster import Cluster as ClusterObject
 from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.node_resources import ResourceReport, TaskMemory
@@ -26,14 +24,22 @@ from manager.diagnosis.console_overview import ConsoleOverview
 from manager.history import incidents
 from manager.history.shortages import NodePressure, ShortageRecorder
 from manager.verdicts import progress
+from tests.support.cluster.queries import only_process, task_states
+from tests.support.cluster.registry import Program
 from tests.support.fakes.memory_proposer import LoopClock
-from tests.unit.manager.diagnosis.situations import cluster, said, ways
+from tests.unit.manager.diagnosis.situations import (
+    CRASH,
+    HEALTH_CHECK,
+    OUT_OF_MEMORY,
+    cluster,
+    said,
+    ways,
+)
 from worker.network.ingress.port_publisher import PortPublisher
 from worker.pressure.shortage_log import ShortageLog
 
 __all__ = ["cluster"]
 
-pytestmark = pytest.mark.real_time  # the command line runs in a thread, and uses a socket
 
 MIB, GIB = 1 << 20, 1 << 30
 ON_M1 = "--constraint node.hostname==m1"
@@ -42,17 +48,32 @@ STACK = "--label com.docker.stack.namespace"
 
 @pytest.fixture
 async def shop(cluster):
-    cluster._daemon.clock = LoopClock()
-    [stored] = cluster.store.view().find(ClusterObject)
-    await cluster.put(replace(stored, release="0.6.0"))
     await cluster.run(
         f"service create --name shop_db {STACK}=shop {ON_M1} --label shoal.stateful=on db:1",
         f"service create --name shop_web {STACK}=shop {ON_M1} web:1",
         f"service create --name blog_web {STACK}=blog {ON_M1} web:1",
-        "service create --name far --constraint node.hostname==m2 web:1",
+        rest_s=1,
     )
     cluster.log = ShortageLog(IdGenerator(random.Random(2)))
     return cluster
+
+
+async def start_far_service(cluster):
+    await cluster.add_workers("m2")
+    await cluster.run("service create --name far --constraint node.hostname==m2 web:1")
+
+
+async def fill_disk(cluster):
+    cluster.simulation["m1"].disk = 20 * GIB
+    cluster.simulation["m1"].disk_available = GIB
+    await cluster.describe("m1", warnings=("a disk is full: shop_up has filled volume uploads",))
+
+
+async def await_disk(cluster, name):
+    """Store the status that nodes of earlier releases have reported after an eviction."""
+    task = cluster.store.view().get(Task, part(cluster, name).task_id)
+    status = TaskStatus(state=TaskState.READY, reason_code=Reason.AWAITING_DISK)
+    await cluster.store.update(lambda tx: tx.put(replace(task, status=status)))
 
 
 def part(cluster, name, before=0, now=0):
@@ -68,15 +89,11 @@ async def suffer(cluster, kind, times=1, **facts):
     """Let m1 report a shortage."""
     for _ in range(times):
         cluster.log.record(Shortage(kind=kind, at=cluster.now, **facts))
-    recorder = ShortageRecorder(cluster.store, LoopClock())
-    recorder.on_report(
-        "m1", ShortageReport(sent_at=cluster.now, shortages=tuple(cluster.log.entries))
-    )
+    report = ShortageReport(sent_at=cluster.now, shortages=tuple(cluster.log.entries))
+    recorder = cluster.simulation.manager.leader_components.shortages
     with cluster.store.watch(kinds=frozenset({Incident})) as watcher:
-        async with asyncio.TaskGroup() as group:
-            running = group.create_task(recorder.run())
-            await watcher.wait()
-            running.cancel()
+        recorder.on_report(cluster.node("m1").id, report)
+        await watcher.wait()
     await cluster.wait(1)
 
 
@@ -91,6 +108,7 @@ async def listed(cluster, name=""):
 
 
 async def test_why_names_victim_grower_and_a_command_that_ends_the_problem(shop):
+    await start_far_service(shop)
     await kill_database(shop)
     for name in ("", "m1", "shop", "shop_db", "shop_web"):
         [problem] = await shop.problems(name)
@@ -113,6 +131,7 @@ async def test_a_last_kill_by_the_replaced_task_does_not_bring_the_problem_back(
 
 
 async def test_a_shortage_fades_and_stays_an_incident(shop):
+    await start_far_service(shop)
     await kill_database(shop)
     await shop.wait(11 * 60)
     assert [problem["Severity"] for problem in await shop.problems()] == ["warning"]
@@ -135,11 +154,13 @@ async def test_a_database_that_has_grown_gets_no_limit(shop):
     assert not ways(problem)
 
 
-@pytest.mark.parametrize("reason", [Reason.UNHEALTHY, Reason.OUT_OF_MEMORY])
-async def test_symptoms_on_that_node_come_second_and_lose_their_guesses(shop, reason):
-    shop.outcome = lambda _: TaskStatus(state=TaskState.FAILED, reason_code=reason)
+@pytest.mark.parametrize("program", [Program(is_healthy=False), OUT_OF_MEMORY])
+async def test_symptoms_on_that_node_come_second_and_lose_their_guesses(shop, program):
+    await shop.add_workers("m2")
+    shop.registry.push("bad:1", program, Healthcheck=HEALTH_CHECK)
     for name, node in (("a", "m1"), ("b", "m2")):
-        await shop.run(f"service create --name {name} --constraint node.hostname=={node} web:1")
+        flags = f"--constraint node.hostname=={node} --restart-delay 1h"
+        await shop.run(f"service create --name {name} {flags} bad:1")
     before = {problem["Name"]: problem for problem in await shop.problems()}
     await kill_database(shop)
     node, near, far = await shop.problems()
@@ -155,20 +176,18 @@ async def test_symptoms_on_that_node_come_second_and_lose_their_guesses(shop, re
 
 
 async def test_a_kill_for_memory_is_not_blamed_on_a_disk(shop):
-    shop.outcome = lambda _: TaskStatus(state=TaskState.FAILED, reason_code=Reason.OUT_OF_MEMORY)
+    shop.program = lambda _: OUT_OF_MEMORY
     await shop.run(f"service create --name a --limit-memory 64M {ON_M1} web:1")
     [before] = await shop.problems()
+    await fill_disk(shop)
     await suffer(shop, ShortageKind.DISK_EVICTION, victim=part(shop, "blog_web"))
-    _, after = await shop.problems()
+    *_, after = await shop.problems()
     assert said(after) == said(before)
 
 
 async def test_a_task_that_waits_after_its_eviction_is_told_how_to_start(shop):
-    status = TaskStatus(state=TaskState.READY, reason_code=Reason.AWAITING_DISK)
-    shop.outcome = lambda _: status
     await shop.run(f"service create --name a {ON_M1} web:1")
-    [task] = shop.store.view().find(Task, service_id=part(shop, "a").service_id)
-    await shop.put(replace(task, status=status))
+    await await_disk(shop, "a")
     [problem] = await shop.problems()
     assert problem["Severity"] == "error"
     assert problem["Remedy"].startswith("free disk space on m1")
@@ -179,14 +198,13 @@ async def release_that_fits_only_alone(shop, flags=""):
     """Return the service and its killed task."""
     await shop.run(f"service create --name a --update-order start-first {flags} {ON_M1} web:1")
     old = part(shop, "a")
-    killed = TaskStatus(state=TaskState.FAILED, reason_code=Reason.OUT_OF_MEMORY, err="killed")
 
-    def outcome(task):
+    def program(task):
         other = shop.store.view().get(Task, old.task_id)
         is_beside = task.id != old.task_id and other and other.desired_state.to_run
-        return killed if task.service_id == old.service_id and is_beside else None
+        return OUT_OF_MEMORY if task.service_id == old.service_id and is_beside else None
 
-    shop.outcome = outcome
+    shop.program = program
     await shop.run("service update --image web:2 a")
     await shop.wait(30)
     view = shop.store.view()
@@ -213,10 +231,10 @@ async def test_a_release_that_is_killed_beside_the_old_task_is_told_to_stop_firs
 
 
 @pytest.mark.parametrize("action", ["pause", "rollback"])
-async def test_such_a_release_is_killed_once_and_its_error_names_the_way_out(shop, action):
+async def test_such_a_release_gets_a_second_try_and_its_error_names_the_way_out(shop, action):
     since = shop.now
     service, killed = await release_that_fits_only_alone(shop, f"--update-failure-action {action}")
-    assert sum(task.status.state is TaskState.FAILED for task in killed) == 1
+    assert sum(task.status.state is TaskState.FAILED for task in killed) == 2
     view = shop.store.view()
     if action == "pause":
         verdict = progress.evaluate_service(view, service, shop.now, since)
@@ -227,15 +245,15 @@ async def test_such_a_release_is_killed_once_and_its_error_names_the_way_out(sho
 
 
 async def test_why_first_offers_to_delete_files_in_the_volume_that_a_task_has_filled(shop):
-    status = TaskStatus(state=TaskState.READY, reason_code=Reason.AWAITING_DISK)
-    shop.outcome = lambda task: status if task.service_annotations.name == "shop_up" else None
     mount = "--mount type=volume,source=uploads,target=/uploads"
     await shop.run(f"service create --name shop_up {STACK}=shop {mount} {ON_M1} web:1")
     up = part(shop, "shop_up")
-    await shop.put(replace(shop.store.view().get(Task, up.task_id), status=status))
+    await fill_disk(shop)
+    await await_disk(shop, "shop_up")
     await suffer(shop, ShortageKind.DISK_EVICTION, victim=up, grower=up)
-    node, service = await shop.problems()
-    for problem in (node, service):
+    problems = await shop.problems()
+    assert {problem["Name"] for problem in problems} == {"m1", "shop_up"}
+    for problem in problems:
         assert problem["Remedy"].startswith("delete files in /uploads")
         assert ways(problem)[0] == ["stack run --entrypoint sh shop up"]
 
@@ -247,16 +265,14 @@ async def test_a_disk_error_and_the_advice_to_delete_files_end_with_the_clean_up
     evicted = TaskStatus(state=TaskState.FAILED, reason_code=Reason.DISK_EVICTED)
     await shop.put(replace(shop.store.view().get(Task, up.task_id), status=evicted))
     await suffer(shop, ShortageKind.DISK_EVICTION, victim=up, grower=up)
-    reports = shop._daemon.manager.resource_reports
-    reports["m1"] = replace(left(500), disk_total=20 * GIB, disk_available=GIB)
-    await shop.describe("m1", warnings=("a disk is full: shop_up has filled volume uploads",))
+    await fill_disk(shop)
     for problem in await shop.problems("m1"):
         assert (problem["Severity"], problem["Remedy"][:19]) == ("error", "delete files in /up")
     await shop.describe("m1", warnings=())
     [problem] = await shop.problems()
     assert problem["Severity"] == "warning"
     assert "delete files" not in problem["Remedy"]
-    shop.outcome = lambda _: TaskStatus(state=TaskState.FAILED)
+    shop.program = lambda _: CRASH
     await shop.put(
         replace(shop.store.view().get(Task, part(shop, "shop_up").task_id), status=evicted)
     )
@@ -266,7 +282,7 @@ async def test_a_disk_error_and_the_advice_to_delete_files_end_with_the_clean_up
 
 @pytest.mark.parametrize(("limit", "raised"), [("1G", "2048M"), ("5G", "6144M"), ("6G", "")])
 async def test_no_limit_is_advised_that_the_machine_cannot_give(shop, limit, raised):
-    shop.outcome = lambda _: TaskStatus(state=TaskState.FAILED, reason_code=Reason.OUT_OF_MEMORY)
+    shop.program = lambda _: OUT_OF_MEMORY
     await shop.run(f"service create --name a --limit-memory {limit} {ON_M1} web:1")
     [missing] = await shop.problems()
     await suffer(shop, ShortageKind.TASK_MEMORY, victim=part(shop, "a"))
@@ -278,21 +294,23 @@ async def test_no_limit_is_advised_that_the_machine_cannot_give(shop, limit, rai
 
 @pytest.mark.parametrize(("ran_s", "counts_from"), [(20, 1), (1, 0)])
 async def test_an_outage_counts_from_the_last_task_that_has_served(shop, ran_s, counts_from):
+    await shop.run("service update --health-cmd check --health-start-period 1h shop_web")
     await shop.wait(100)
-    stops = []
-    for _ in range(2):
-        task = shop.store.view().get(Task, part(shop, "shop_web").task_id)
-        stops.append(shop.now)
-        if len(stops) == 2:
-            shop.outcome = lambda _: TaskStatus(state=TaskState.STARTING)
-        failed = TaskStatus(state=TaskState.FAILED, timestamp=shop.now, ran_s=ran_s)
-        await shop.put(replace(task, status=failed))
-        await shop.wait(20)
+    stops = [shop.now]
+    only_process(shop.simulation, "shop_web").exit(1)
+    await shop.wait(0.1)
+    await shop.simulation.until(lambda: "running" in task_states(shop.simulation, "shop_web"))
+    await shop.wait(ran_s)
+    stops.append(shop.now)
+    shop.program = lambda _: Program(is_healthy=False)
+    only_process(shop.simulation, "shop_web").exit(1)
+    await shop.wait(20)
     [problem] = await shop.problems()
     assert dt.datetime.fromisoformat(problem["Since"]) == stops[counts_from]
 
 
 async def test_a_port_that_another_program_has_on_one_node_concerns_its_stack(shop):
+    await shop.add_workers("m3")
     await shop.run("service update --publish-add 8091:80 shop_web")
     allocator = Mock(claim_service_port=lambda *_: "another program has it")
     publisher = PortPublisher(allocator, Mock())
@@ -308,8 +326,8 @@ async def test_a_port_that_another_program_has_on_one_node_concerns_its_stack(sh
 
 async def test_a_slow_first_start_is_not_said_to_last_for_ever(shop):
     status = TaskStatus(state=TaskState.STARTING, reason_code=Reason.NEVER_HEALTHY, err="slow")
-    shop.outcome = lambda task: status if task.service_annotations.name == "slow" else None
-    await shop.run("service create --name slow db:1")
+    shop.registry.push("slow:1", Program(boot_s=600), Healthcheck={"Test": ["CMD", "check"]})
+    await shop.run("service create --name slow slow:1")
     await shop.put(replace(shop.store.view().get(Task, part(shop, "slow").task_id), status=status))
     await shop.run("service create --name a --depends-on slow:healthy web:1")
     [problem] = [problem for problem in await shop.problems() if problem["Name"] == "a"]
@@ -400,9 +418,8 @@ def left(memory_mib, tasks=()):
 
 def snapshot(cluster, resources, pressure, view=None):
     view = view or cluster.store.view()
-    return ClusterSnapshot(
-        view, cluster.now, resources={"m1": resources}, pressure={"m1": pressure}
-    )
+    m1 = cluster.node("m1").id
+    return ClusterSnapshot(view, cluster.now, resources={m1: resources}, pressure={m1: pressure})
 
 
 async def test_hardly_any_memory_is_a_problem_after_a_minute_without_a_break(shop):

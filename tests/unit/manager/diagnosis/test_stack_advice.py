@@ -1,23 +1,17 @@
 """Tests where stacks with shared volumes run, and the advice that commands give about stacks."""
 
 import json
+from dataclasses import replace
 
 import pytest
-from aiohttp.test_utils import TestServer
 
-from cli.output import service_logs
-from common.model import project_mounts
-from common.model.node import EngineDescription
 from common.model.service import Service
-from common.model.task import ContainerStatus, Task, TaskState, TaskStatus
-from common.reason_codes import Reason
-from common.version import VERSION
-from node.api.app import make_app
-from tests.support.api_daemon import api_daemon
-from tests.support.fakes.memory_proposer import LoopClock
+from common.model.task import Task
 from tests.unit.manager.diagnosis.cluster import Cluster
-
-pytestmark = pytest.mark.real_time  # the command line runs in a thread, and uses a socket
+from tests.unit.manager.diagnosis.situations import (
+    CRASH,
+    workers,
+)
 
 SERVER = {"image": "server", "volumes": ["logs:/logs"]}
 WORKER = {"image": "worker", "volumes": ["logs:/logs"], "privileged": True}
@@ -32,21 +26,18 @@ class Stacks(Cluster):
     def nodes_of(self, name):
         view = self.store.view()
         [service] = view.find(Service, name=f"s_{name}")
-        return {task.node_id for task in view.find(Task, service_id=service.id)}
+        return {self.host_of(task) for task in view.find(Task, service_id=service.id)}
 
 
 @pytest.fixture
-async def cluster(tmp_path, monkeypatch):
-    async with api_daemon(tmp_path, monkeypatch) as daemon, TestServer(make_app(daemon)) as server:
-        cluster = Stacks(daemon, f"tcp://127.0.0.1:{server.port}")
-        monkeypatch.setattr(LoopClock, "now", lambda _: cluster.now)
-        await cluster.begin()
-        cluster.file = tmp_path / "compose.yaml"
+async def cluster():
+    async with Stacks() as cluster:
         yield cluster
 
 
 @pytest.mark.parametrize("node", ["m1", "m2", "m3"])
 async def test_a_shared_volume_goes_to_the_node_that_grants_the_rights(cluster, node):
+    await workers(cluster)
     await cluster.describe(node, service_rights=("privileged",))
     worker = WORKER | {"depends_on": ["server"]}
     await cluster.run(cluster.line("plan", server=SERVER, worker=worker))
@@ -56,6 +47,7 @@ async def test_a_shared_volume_goes_to_the_node_that_grants_the_rights(cluster, 
 
 @pytest.mark.parametrize("node", ["m1", "m2", "m3"])
 async def test_the_rights_of_a_service_that_waits_for_a_migration_count(cluster, node):
+    await workers(cluster)
     await cluster.describe(node, service_rights=("privileged",))
     worker = WORKER | {"depends_on": {"migrate": {"condition": "service_completed_successfully"}}}
     await cluster.run(cluster.line("deploy -d", migrate=SERVER, worker=worker))
@@ -63,23 +55,25 @@ async def test_the_rights_of_a_service_that_waits_for_a_migration_count(cluster,
 
 
 async def test_a_plan_fails_if_the_volume_is_on_a_node_without_the_rights(cluster):
+    await workers(cluster)
     await cluster.run(cluster.line("deploy -d", server=SERVER))
     [home] = cluster.nodes_of("server")
     await cluster.describe(min({"m1", "m2"} - {home}), service_rights=("privileged",))
     plan = cluster.line("plan", server=SERVER, worker=WORKER)
     result = await cluster.attempt(plan)
     assert result.exit_code == 1
-    assert f"s_logs is on {home}, whose service_rights lack privileged" in str(result.exception)
+    assert f"s_logs is on {home}, whose service_rights lack privileged" in result.stderr
     await cluster.describe(home, service_rights=("privileged",))
     await cluster.run(plan)
 
 
 async def test_a_plan_fails_if_a_constraint_excludes_the_node_with_the_rights(cluster):
+    await workers(cluster)
     await cluster.describe("m2", service_rights=("privileged",))
     server = SERVER | {"deploy": {"placement": {"constraints": ["node.hostname == m1"]}}}
     result = await cluster.attempt(cluster.line("plan", server=server, worker=WORKER))
     assert result.exit_code == 1
-    assert 'on m1, write service_rights = ["privileged"]' in str(result.exception)
+    assert 'on m1, write service_rights = ["privileged"]' in result.stderr
 
 
 @pytest.mark.parametrize(
@@ -93,6 +87,7 @@ async def test_a_plan_fails_if_a_constraint_excludes_the_node_with_the_rights(cl
 async def test_replicas_that_a_shared_volume_keeps_together_need_no_warning(
     cluster, image, volumes, warns
 ):
+    await workers(cluster)
     worker = {"image": image, "volumes": volumes, "scale": 3}
     for command in ("plan", "deploy -d"):
         result = await cluster.run(cluster.line(command, server=SERVER, worker=worker))
@@ -106,7 +101,7 @@ async def test_replicas_that_a_shared_volume_keeps_together_need_no_warning(
 async def test_a_new_database_with_several_replicas_changes_nothing(cluster, command):
     worker = {"image": "postgres", "volumes": ["cache:/var/lib/postgresql/data"], "scale": 3}
     result = await cluster.attempt(cluster.line(command, server=SERVER, worker=worker))
-    assert "s_worker cannot have several replicas" in str(result.exception)
+    assert "s_worker cannot have several replicas" in result.stderr
     assert "s_server" not in (await cluster.run("service ls")).output
 
 
@@ -122,9 +117,7 @@ async def test_a_new_database_with_several_replicas_changes_nothing(cluster, com
 )
 async def test_only_why_names_the_files_of_a_cache(cluster, service, warns):
     service = service | {"scale": 2}  # A single replica would keep its files.
-    cluster.outcome = lambda _: TaskStatus(
-        state=TaskState.RUNNING, container_status=ContainerStatus(), image_volumes=("/data",)
-    )
+    cluster.registry.push(service["image"], volumes=("/data",))
     await cluster.run(cluster.line("deploy -d", db=service))
     result = await cluster.run(cluster.line("plan", db=service))
     assert ("loses the files" in result.stderr) is warns
@@ -141,18 +134,12 @@ async def test_only_why_names_the_files_of_a_cache(cluster, service, warns):
         ("/data/app.conf: syntax error", False),
     ],
 )
-async def test_why_names_the_flag_if_a_task_cannot_write_to_its_copy(
-    cluster, monkeypatch, log, is_advised
-):
-    monkeypatch.setattr(service_logs, "tail_task_log", lambda *_: [log])
-    cluster.outcome = lambda _: TaskStatus(state=TaskState.FAILED, reason_code=Reason.CRASHED)
-    await cluster.describe("m1", engine=EngineDescription(engine_version=VERSION))
-    copy = project_mounts.ProjectMount(
-        kind="copy", target="/data/app.conf", source="./app.conf", read_only=True
-    )
-    label = f"{project_mounts.LABEL}={project_mounts.to_label([copy])}"
-    await cluster.run(f"service create --name web --container-label '{label}' web")
-    [problem] = await cluster.problems()
+async def test_why_names_the_flag_if_a_task_cannot_write_to_its_copy(cluster, log, is_advised):
+    cluster.registry.push("web", replace(CRASH, on_start=lambda process: process.log(log)))
+    cluster.simulation.write({"app.conf": ""})
+    web = {"image": "web", "volumes": ["./app.conf:/data/app.conf:ro"]}
+    await cluster.run(cluster.line("deploy -d --path ./app.conf=copy", web=web))
+    [problem] = (each for each in await cluster.problems() if each["Kind"] == "service")
     assert ("--path ./app.conf=volume" in problem["Remedy"]) is is_advised
     assert "shoal service logs" in problem["Remedy"]
 
@@ -161,5 +148,5 @@ async def test_a_stack_that_is_too_large_is_told_its_size_and_the_limit(cluster)
     cluster.file.with_name("all.env").write_text(f"A={'a' * 100_000}")
     services = {f"web{number}": {"image": "web", "env_file": "all.env"} for number in range(50)}
     result = await cluster.attempt(cluster.line("deploy -d", **services))
-    assert "bytes, and the limit is 4 MiB" in str(result.exception)
-    assert "env_file once for each service" in str(result.exception)
+    assert "bytes, and the limit is 4 MiB" in result.stderr
+    assert "env_file once for each service" in result.stderr

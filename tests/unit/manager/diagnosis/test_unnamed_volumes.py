@@ -6,21 +6,13 @@ import re
 import pytest
 import yaml
 from aiohttp import web
-from aiohttp.test_utils import TestServer
 
-from common.model.task import ContainerStatus, TaskState, TaskStatus
-from lab import images as lab_images
-from node.api.app import make_app
-from tests.support.api_daemon import api_daemon
-from tests.support.fakes.memory_proposer import LoopClock
+from tests.support.cluster.network import INTERNET
 from tests.support.registry import TestImage, digest, index
 from tests.unit.manager.diagnosis.cluster import Cluster
 from worker.images.store import manifest as manifests
 
-pytestmark = pytest.mark.real_time  # the command line runs in a thread, and uses a socket
-
 DATA = "/var/lib/db/data"
-DECLARED = {"db:1": (f"{DATA}/",), "web:latest": ()}
 
 
 class Stacks(Cluster):
@@ -35,25 +27,10 @@ class Stacks(Cluster):
         return [f"{p['Name']} {p['Text']}: {p['Reasons'][0]}; {p['Remedy']}" for p in found]
 
 
-def runs(task):
-    paths = DECLARED[task.spec.container_spec.image]
-    return TaskStatus(
-        state=TaskState.RUNNING, container_status=ContainerStatus(), image_volumes=paths
-    )
-
-
 @pytest.fixture
-async def cluster(tmp_path, monkeypatch):
-    async def archive():
-        config = {"Cmd": ["sh"], "Volumes": {path: {} for path in DECLARED["db:1"]}}
-        yield lab_images.archive(tmp_path / "db.tar", "db:1", [], config).read_bytes()
-
-    async with api_daemon(tmp_path, monkeypatch) as daemon, TestServer(make_app(daemon)) as server:
-        cluster = Stacks(daemon, f"tcp://127.0.0.1:{server.port}")
-        monkeypatch.setattr(LoopClock, "now", lambda _: cluster.now)
-        await cluster.begin()
-        cluster.outcome, cluster.file = runs, tmp_path / "compose.yaml"
-        cluster.load_image = lambda: daemon.images.archives.load(archive())
+async def cluster():
+    async with Stacks() as cluster:
+        cluster.registry.push("db:1", volumes=(f"{DATA}/",))
         yield cluster
 
 
@@ -85,7 +62,7 @@ def scaled(text):
 async def test_plan_deployment_and_why_name_a_line_that_ends_the_warning(
     cluster, text, lost, reason, remedy
 ):
-    await cluster.load_image()
+    await cluster.run("image pull db:1", "image pull web:latest")
     file = scaled(text)
     [warning] = await cluster.said("plan", file)
     assert warning.startswith(f"s_db loses the files in {lost} whenever")
@@ -120,12 +97,14 @@ async def test_plan_deployment_and_why_name_a_line_that_ends_the_warning(
     ],
 )
 async def test_scratch_and_kept_files_get_no_warning(cluster, text):
-    await cluster.load_image()
+    await cluster.run("image pull db:1", "image pull web:latest")
     assert await cluster.said("plan", compose(text)) == []
     assert await cluster.said("deploy -d", compose(text)) == await cluster.why() == []
 
 
 async def test_tasks_show_an_image_that_the_leader_does_not_have(cluster):
+    await cluster.add_workers("m2")
+    await cluster.run("node drain m1", "image pull web:latest")
     await cluster.said("deploy -d", scaled("{}"))
     [warning] = await cluster.why()
     assert await cluster.said("plan", scaled("{}")) == [warning]
@@ -143,15 +122,14 @@ async def test_the_first_plan_asks_the_registry_only_if_the_client_has(cluster):
         asked.append(request.path)
         return web.Response(body=blobs.get(request.path.rpartition("/")[2], whole))
 
-    app = web.Application()
-    app.router.add_route("*", "/{path:.*}", answer)
-    async with TestServer(app) as registry:
-        name = f"127.0.0.1:{registry.port}/db"
-        assert await cluster.said("plan", scaled(f"image: {name}@{digest(whole)}")) == asked == []
-        [warning] = await cluster.said("plan", scaled(f"image: {name}"), "always")
-        assert DATA in warning
-        file = scaled(f"{{image: {name}, command: postgres}}")
-        assert "files in /own whenever" in (await cluster.said("plan", file, "always"))[0]
+    registry = web.Server(answer)
+    cluster.simulation.network.listen(INTERNET, 5000).serve(lambda _: registry())
+    name = "registry.test:5000/db"
+    assert await cluster.said("plan", scaled(f"image: {name}@{digest(whole)}")) == asked == []
+    [warning] = await cluster.said("plan", scaled(f"image: {name}"), "always")
+    assert DATA in warning
+    file = compose(f"{{image: {name}, command: postgres}}")
+    assert "files in /own whenever" in (await cluster.said("plan", file, "always"))[0]
 
 
 async def test_only_services_of_stacks_are_warned_of(cluster):

@@ -4,7 +4,6 @@ import ast
 import random
 import re
 import shlex
-from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -16,14 +15,16 @@ from common.model.alert import Alert
 from common.model.mounts import Mount
 from common.model.node import Availability, Node, NodeState
 from common.model.remedy import command
-from common.model.task import TaskState
+from common.model.task import Task, TaskState, TaskStatus
 from manager.diagnosis.checks import run_checks
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from tests.support import build
+from tests.support.fakes.memory_proposer import START, memory_store
 from tests.support.paths import ROOT
-from tests.unit.manager.diagnosis.cluster import Cluster
-from tests.unit.manager.diagnosis.situations import fails
+from tests.support.simulation.loops import Loops
+from tests.support.simulation.product_leader import manager_components
 
+STOPPED = TaskStatus(state=TaskState.SHUTDOWN)
 MARK = "zq7"
 PIECES = (
     *("; shoal node demote m2; ", "; or ", ": shoal service rollback web", "(docker ps)", "\n"),
@@ -35,6 +36,32 @@ PIECES = (
 @pytest.fixture
 def _codes_agree_with_texts():
     """Turn off this check of `conftest.py`: with such names in it, a sentence is ambiguous."""
+
+
+class StoredCluster:
+    """The product's loops with scripted nodes, which report texts that no real one would."""
+
+    def __init__(self):
+        self.store = memory_store()
+        self.status = TaskStatus(state=TaskState.RUNNING)  # of each task that a node starts
+        leader = manager_components(self.store, random.Random(1)).create_leader_components()
+        self._loops = Loops(self.store, *leader.loops)
+
+    async def put(self, *objects):
+        await self.store.update(lambda tx: [tx.put(item) for item in objects])
+        await self._loops.settle()
+        while await self.store.update(self._report):
+            await self._loops.settle()
+
+    def _report(self, tx):
+        for task in tx.find(Task):
+            if not task.status.state.on_node:
+                continue
+            status = self.status if task.desired_state.to_run else STOPPED
+            is_down = tx.get(Node, task.node_id).status.state is NodeState.DOWN
+            if status.state is not task.status.state and not is_down:
+                tx.put(replace(task, status=replace(status, timestamp=START)))
+        return bool(tx.events)
 
 
 def hostile(rng):
@@ -71,7 +98,7 @@ def mounted(kind, source, **more):
 
 def ends(error, state=TaskState.FAILED, **service):
     async def cause(cluster, text):
-        await fails(error.replace("TEXT", text), state=state)(cluster)
+        cluster.status = TaskStatus(state=state, err=error.replace("TEXT", text))
         once = {"RestartPolicy": {"Condition": "none"}}
         await cluster.put(web(template=once, **dict.fromkeys(service, text)))
 
@@ -127,11 +154,12 @@ PLACES = {
 
 
 async def problems_with(place, text):
-    cluster = Cluster(SimpleNamespace(), "")
-    await cluster.begin()
+    cluster = StoredCluster()
+    nodes = (build.node(f"m{number}", index=number) for number in (1, 2, 3))
+    await cluster.put(build.cluster(waits_for_homes=True), *nodes)
     await PLACES[place](cluster, text)
     view = cluster.store.view()
-    found = run_checks(ClusterSnapshot(view, cluster.now))
+    found = run_checks(ClusterSnapshot(view, START))
     return msgspec.json.decode(msgspec.json.encode(found))
 
 

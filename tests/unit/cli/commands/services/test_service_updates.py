@@ -3,16 +3,14 @@
 import json
 
 import pytest
-from aiohttp.test_utils import TestServer
 
 from cli.commands.services.service_create_update import update
-from common.model.task import TaskState, TaskStatus
-from node.api.app import make_app
-from tests.support.api_daemon import api_daemon
-from tests.support.fakes.memory_proposer import LoopClock
+from tests.support.cluster.registry import Program
 from tests.unit.manager.diagnosis.cluster import Cluster
-
-pytestmark = pytest.mark.real_time
+from tests.unit.manager.diagnosis.situations import (
+    CRASH,
+    workers,
+)
 
 # Flag -> what it adds, what removes that, and a near miss
 VALUES = {
@@ -38,19 +36,16 @@ VALUES = {
 
 
 @pytest.fixture
-async def cluster(tmp_path, monkeypatch):
-    async with api_daemon(tmp_path, monkeypatch) as daemon, TestServer(make_app(daemon)) as server:
-        made = Cluster(daemon, f"tcp://127.0.0.1:{server.port}")
-        monkeypatch.setattr(LoopClock, "now", lambda _: made.now)
-        await made.begin()
+async def cluster(tmp_path):
+    async with Cluster() as made:
         (tmp_path / "text").write_text("text")
         made.ids = {}
         for name in ("back", "front"):
             for kind in ("secret", "config"):
-                created = await made.run(f"{kind} create {name} {tmp_path / 'text'}")
+                created = await made.run(f"{kind} create {name} {tmp_path / 'text'}", rest_s=0)
                 made.ids[kind] = created.stdout.strip()
             made.ids["network"] = (
-                await made.run(f"network create -d overlay {name}")
+                await made.run(f"network create -d overlay {name}", rest_s=0)
             ).stdout.strip()
         await made.run("service create --name web web:1")
         yield made
@@ -115,15 +110,17 @@ async def test_a_rollback_that_undoes_only_a_scaling_names_the_way_further_back(
     assert (await spec(cluster))["TaskTemplate"]["ContainerSpec"]["Image"] == "web:1"
 
 
-@pytest.mark.parametrize("failure", [TaskState.FAILED, TaskState.REJECTED])
+@pytest.mark.parametrize("failure", [CRASH, Program(start_error="no such file")])
 @pytest.mark.parametrize("mode", ["global-job", "replicated-job --replicas 3"])
 @pytest.mark.parametrize("restarts", ["--restart-condition none", "--restart-max-attempts 1"])
 async def test_a_failed_task_stays_in_the_total_of_its_job(cluster, mode, restarts, failure):
-    def outcome(task):
-        fails = task.slot == 1 if task.slot else task.node_id == "m1"
-        return TaskStatus(state=failure if fails else TaskState.COMPLETE)
+    def program(task):
+        fails = task.slot == 1 if task.slot else cluster.host_of(task) == "m1"
+        return failure if fails else None
 
-    cluster.outcome = outcome
+    cluster.program = program
+    if mode == "global-job":
+        await workers(cluster)
     stack = "--label com.docker.stack.namespace=shop"
     await cluster.run(f"service create --name shop_job {stack} --mode {mode} {restarts} job:1")
     for line in ("service ls", "stack services shop"):
