@@ -206,7 +206,10 @@ def test_containers_continue_on_a_read_only_disk(node):
     assert node.losses() == []
 
 
-@pytest.mark.parametrize("area", ["images", "network", "volumes", "containers", "swarm"])
+@pytest.mark.parametrize(
+    "area",
+    split_cases(["images", "network", "volumes", "containers", "swarm"], in_ci=["containers"]),
+)
 def test_containers_continue_when_files_and_their_copies_are_damaged(node, area):
     """Nothing is removed.
 

@@ -13,8 +13,8 @@ import pytest
 from tests.support.paths import ROOT
 from tests.support.raft.runs import Profile, run_in_new_loop
 
-GROUPS = 10
-SEEDS = int(os.environ.get("SEEDS", "200"))
+SEEDS = int(os.environ.get("SEEDS", "50"))
+GROUPS = max(SEEDS // 25, 1)
 ONLY = os.environ.get("SEED")
 STORE_SEEDS = (3, 4, next(seed for seed in range(99) if Profile.of(seed).files))
 

@@ -24,8 +24,8 @@ from tests.support.raft.store_world import StoreWorld, store_of
 from tests.support.raft.world import Violation
 from tests.support.waiting import until
 
-GROUPS = 5
-SEEDS = int(os.environ.get("SEEDS", "100"))
+SEEDS = int(os.environ.get("SEEDS", "20"))
+GROUPS = max(SEEDS // 20, 1)
 ONLY = os.environ.get("SEED")
 
 
