@@ -55,6 +55,12 @@ class Listener:
         self.tls = tls
         self.is_settled.set()
 
+    def __enter__(self) -> "Listener":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
     def getsockname(self) -> tuple[str, int]:
         return self._name
 
