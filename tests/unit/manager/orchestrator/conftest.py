@@ -14,15 +14,32 @@ from common.model.base import Object
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import Task
-from manager.allocator.allocator import Allocator
 from manager.api.services import Services
-from manager.deployments.compose_rules import ComposeRules
+from manager.leader_loops import run_leader_loops
 from manager.orchestrator.reconcile_state import node_is_drained
-from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store, View
 from tests.support import build
 from tests.support.fakes.fake_agents import FakeAgents, Leader, image_of, running, until
 from tests.support.fakes.memory_proposer import LoopClock, memory_store
+from tests.support.simulation.product_leader import manager_components
+
+
+class ProductLeader(Leader):
+    """Runs all the loops that the product's leader has."""
+
+    def __init__(self, store: Store, rng: random.Random) -> None:
+        super().__init__(store, IdGenerator(rng))
+        self._components = manager_components(store, rng)
+
+    async def _run(self) -> None:
+        loops = self._components.create_leader_components().loops
+        await run_leader_loops(self._store, loops, self.clock)
+
+    async def kill(self) -> None:
+        """End the term. Raise the error of a loop that has failed."""
+        await super().kill()
+        if self._runner is not None and not self._runner.cancelled():
+            self._runner.result()
 
 
 class World:
@@ -133,15 +150,11 @@ async def world() -> AsyncIterator[World]:
 
 @pytest.fixture
 async def full_world() -> AsyncIterator[World]:
-    """Start a cluster like `world`, in which the managers' real loops assign tasks to nodes."""
+    """Start a cluster like `world`, whose leader has all the loops of the product."""
     store = memory_store(delay_s=0.005)
     world = World(store)
     world.agents.full = True
-    world.leader = Leader(
-        store,
-        IdGenerator(random.Random(2)),
-        lambda: [Allocator(), Scheduler(stacks=ComposeRules())],
-    )
+    world.leader = ProductLeader(store, random.Random(2))
     nodes = (build.node(f"n{i}", index=i) for i in (1, 2, 3))
     await world.put(build.cluster(), *nodes)
     agents = asyncio.get_running_loop().create_task(world.agents.run())

@@ -1,59 +1,33 @@
 """Tests how running tasks move to emptier nodes, on request and automatically."""
 
 import asyncio
-import contextlib
-import random
 from collections import Counter
-from collections.abc import AsyncIterator
 
 import pytest
 from msgspec.structs import replace
 
 from common.errors import Conflict, Invalid
-from common.ids import IdGenerator
 from common.model import extension_labels
 from common.model.cluster import Cluster
 from common.model.mounts import Mount
 from common.model.node import Availability
 from common.model.service import Service, UpdateConfig
 from common.model.task import ContainerSpec, Task, TaskState
-from manager.allocator.allocator import Allocator
 from manager.api import cluster as cluster_api
 from manager.api.rebalance import RebalanceApi
-from manager.control.loop import Loop
-from manager.deployments.compose_rules import ComposeRules
-from manager.orchestrator.rebalance import Rebalancer, is_movable
-from manager.scheduler.scheduler import Scheduler
+from manager.orchestrator.rebalance import is_movable
 from tests.support import build
-from tests.support.fakes.fake_agents import Leader, running, until
-from tests.support.fakes.memory_proposer import memory_store
+from tests.support.fakes.fake_agents import running, until
 from tests.unit.manager.orchestrator.conftest import World
 
 FAST = UpdateConfig(parallelism=1, monitor=0)
 
 
 @pytest.fixture
-async def world() -> AsyncIterator[World]:
-    """Start a cluster with three nodes, of which n3 is drained, and the loop that moves tasks."""
-
-    def others() -> list[Loop]:
-        scheduler = Scheduler(stacks=ComposeRules())
-        return [Allocator(), scheduler, Rebalancer(lambda: scheduler.nodes)]
-
-    store = memory_store(delay_s=0.005)
-    world = World(store)
-    world.agents.full = True
-    world.leader = Leader(store, IdGenerator(random.Random(2)), others)
-    await world.put(build.cluster(), *(build.node(f"n{i}", index=i) for i in (1, 2, 3)))
-    await world.node("n3", availability=Availability.DRAIN)
-    agents = asyncio.get_running_loop().create_task(world.agents.run())
-    world.leader.start()
-    yield world
-    await world.leader.kill()
-    agents.cancel()
-    with contextlib.suppress(asyncio.CancelledError):
-        await agents
-    await store.close()
+async def world(full_world: World) -> World:
+    """Start a cluster with three nodes, of which n3 is drained."""
+    await full_world.node("n3", availability=Availability.DRAIN)
+    return full_world
 
 
 def counts(world: World, service: Service) -> dict[str, int]:

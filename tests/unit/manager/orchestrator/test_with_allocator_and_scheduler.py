@@ -156,7 +156,7 @@ async def test_tasks_that_never_got_a_node_are_removed(full_world: World) -> Non
 
 
 async def test_tasks_that_need_no_address_do_not_wait_for_the_allocator(full_world: World) -> None:
-    """Such tasks are created as PENDING, with their ports, which saves a write."""
+    """Such tasks are created with their nodes and ports, which saves writes."""
     await Networks(full_world.store, IdGenerator(random.Random(3))).create(
         build.network("front").spec
     )
@@ -172,8 +172,8 @@ async def test_tasks_that_need_no_address_do_not_wait_for_the_allocator(full_wor
             await full_world.all_running(service, 3)
         made = [event.object for event in watcher.take_events() if event.action == "create"]
     states = [(task.service_id, task.status.state) for task in made if isinstance(task, Task)]
-    new, pending = (linked.id, TaskState.NEW), (plain.id, TaskState.PENDING)
-    assert sorted(states) == sorted([new, new, pending, pending])
+    new, assigned = (linked.id, TaskState.NEW), (plain.id, TaskState.ASSIGNED)
+    assert sorted(states) == sorted([new, new, assigned, assigned])
     published = {task.ports for task in running(full_world.tasks(plain.id))}
     assert [port.published_port for (port,) in published] == [8080]
 

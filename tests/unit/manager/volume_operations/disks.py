@@ -29,16 +29,13 @@ from common.protocol.local_volumes import (
     VolumeRequest,
 )
 from common.version import VERSION
-from manager import leader_loops
 from manager.api.volume_homes import VolumeHomes
-from manager.backups.jobs.backup_jobs import BackupJobs
 from manager.backups.restore.coordinator import RestoreCoordinator
 from manager.backups.restore.request import RestoreRequest
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.service_problems import service_problems
 from manager.dispatcher.volume_reports import VolumeReports
 from manager.dry_run.planner import Planner
-from manager.orchestrator.volume_home_reconciler import VolumeHomeReconciler
 from manager.volume_operations.volume_moves import VolumeMoves
 from tests.support import build
 from tests.support.fakes.memory_proposer import LoopClock
@@ -66,7 +63,6 @@ class Disks:
         self._numbers = itertools.count(1)
         self._changed = asyncio.Event()
         self._deposed = asyncio.Event()
-        self._restarted = asyncio.Event()
         ids, store = IdGenerator(random.Random(9)), world.store
         asks: Any = self
         planner = Planner(store, LoopClock())
@@ -83,12 +79,10 @@ class Disks:
         )
         self.reports = VolumeReports(store, asks)
         self.homes = VolumeHomes(store)
-        self._loops = [VolumeHomeReconciler(), BackupJobs(ids)]
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._lead())
-            group.create_task(self._run_loops())
             group.create_task(self.reports.run())
             group.create_task(self._report())
             async for event in self.world.store.events(frozenset({Task})):
@@ -96,15 +90,6 @@ class Disks:
                 if task.status.state is TaskState.RUNNING and task.id not in self._started:
                     self._started.add(task.id)
                     self._start(task)
-
-    async def _run_loops(self) -> None:
-        while True:
-            self._restarted.clear()
-            loops = leader_loops.run_leader_loops(self.world.store, self._loops, LoopClock())
-            async with race(loops, self._restarted.wait()) as (running, _):
-                pass
-            if not running.cancelled():
-                running.result()
 
     async def _lead(self) -> None:
         while True:
@@ -121,7 +106,8 @@ class Disks:
 
     async def start_again(self) -> None:
         """Let the loops read the store anew, and the nodes that are up connect again."""
-        self._restarted.set()
+        await self.world.leader.kill()
+        self.world.leader.start()
         for node in self.world.store.view().find(Node):
             if node.status.state is not NodeState.DOWN:
                 await self.connect(node.id)

@@ -1,20 +1,13 @@
 """Tests what ordinary compose files have: bind mounts, file servers, and similar services."""
 
-import random
-
 import pytest
 
-from common.ids import IdGenerator
 from common.model.extension_labels import VOLUMES
 from common.model.mounts import DriverConfig, Mount, VolumeOptions
 from common.model.node import Availability, NodeState
 from common.model.service import Service, UpdateConfig
 from common.model.task import ContainerSpec, Placement
-from manager.allocator.allocator import Allocator
 from manager.backups.restore.request import RestoreRequest
-from manager.deployments.compose_rules import ComposeRules
-from manager.scheduler.scheduler import Scheduler
-from tests.support.fakes.fake_agents import Leader
 from tests.unit.manager.backups.jobs.job_cluster import HOURLY, backup_template
 from tests.unit.manager.volume_operations.disks import NODES, Disks, other
 from tests.unit.manager.volume_operations.scenarios import (
@@ -31,13 +24,6 @@ from tests.unit.manager.volume_operations.scenarios import (
 
 
 async def test_a_renamed_global_database_waits_until_the_old_one_has_stopped(disks: Disks) -> None:
-    def loops():  # as on a real leader, tasks get their nodes before they are stored
-        scheduler = Scheduler(stacks=ComposeRules())
-        return [scheduler, Allocator(scheduler.place_new_tasks)]
-
-    await disks.world.leader.kill()
-    disks.world.leader = Leader(disks.world.store, IdGenerator(random.Random(3)), loops)
-    disks.world.leader.start()
     on_n2 = {"global_": True, "constraints": ["node.hostname==n2"], "labels": SHOP}
     db, pg = await start(disks, "db", **on_n2), await start(disks, "pg", **on_n2)
     assert (disks.where(db), disks.where(pg)) == (["n2"], [])

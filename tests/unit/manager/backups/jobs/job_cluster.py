@@ -1,26 +1,17 @@
 """Simulates a cluster whose volumes are backed up by jobs."""
 
-import asyncio
-import contextlib
-import random
-from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from common.ids import IdGenerator
 from common.model.mounts import Mount
 from common.model.service import ReplicatedJob, Service, ServiceMode, ServiceSpec
 from common.model.task import ContainerSpec, TaskState
 from common.protocol.exec import ExecRequest
-from manager import leader_loops
-from manager.backups.jobs.backup_jobs import BackupJobs
-from manager.orchestrator.cron_jobs import CronJobs
 from manager.store.store import View
 from tests.support import build
 from tests.support.fakes.fake_agents import until
-from tests.support.fakes.memory_proposer import LoopClock
 from tests.unit.manager.orchestrator.conftest import World
 
 HOURLY = {"shoal.backup": "@hourly", "shoal.backup.by": "restic"}
@@ -52,15 +43,8 @@ def database_settings(**labels: str) -> dict[str, Any]:
 
 
 @pytest.fixture
-async def world(full_world: World) -> AsyncIterator[World]:
-    """Start a cluster that also has the loops for scheduled jobs and backups."""
-    loops = [CronJobs(), BackupJobs(IdGenerator(random.Random(6)))]
-    leading = leader_loops.run_leader_loops(full_world.store, loops, LoopClock())
-    running = asyncio.get_running_loop().create_task(leading)
-    yield full_world
-    running.cancel()
-    with contextlib.suppress(asyncio.CancelledError):
-        await running
+def world(full_world: World) -> World:
+    return full_world
 
 
 async def wait_for_job(world: World, name: str = "db-backup") -> Service:
