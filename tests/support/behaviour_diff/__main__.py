@@ -75,6 +75,8 @@ def run(play_both: PlayBoth, seeds: Sequence[int], *, shrink: bool) -> int:
     _show_progress("")
     for text in search.report():
         print(text)
+    for text in search.differences:
+        print(f"Different, but perhaps not worse: {text}", file=sys.stderr)
     if search.skipped_steps:
         share = f"{search.skipped_steps} of {search.steps} steps"
         print(f"{share} were not compared, as the clusters differed before them.", file=sys.stderr)

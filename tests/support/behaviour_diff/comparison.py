@@ -18,6 +18,7 @@ class Kind(enum.Enum):
     GAP = "a longer gap, or fewer replicas"
     VALUE = "another volume or value, or lost files"
     RESTART = "a needless restart"
+    WRITERS = "two tasks at once, with a volume"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -31,6 +32,7 @@ class Regression:
 class Comparison:
     regressions: list[Regression] = dataclasses.field(default_factory=list)
     compared_steps: int = 0
+    difference: str = ""  # why later steps are not compared
 
 
 def compare(scenario: Scenario, base: Sequence[Outcome], new: Sequence[Outcome]) -> Comparison:
@@ -41,6 +43,7 @@ def compare(scenario: Scenario, base: Sequence[Outcome], new: Sequence[Outcome])
         if _tasks_on_named_machines(step, base_before) != _tasks_on_named_machines(
             step, new_before
         ):
+            comparison.difference = f"the machine of `{step.actions[-1].text}` has other tasks"
             break
         comparison.compared_steps += 1
         if was.exit_codes != now.exit_codes:
@@ -48,8 +51,10 @@ def compare(scenario: Scenario, base: Sequence[Outcome], new: Sequence[Outcome])
         else:
             worse = [*_gaps(was, now), *_values(was, now), *_lost_files(was, now)]
             worse += _restarts(base_before, was, new_before, now)
+            worse += [*_failures(was, now), *_overlaps(was, now)]
         comparison.regressions += [Regression(index, kind, text) for kind, text in worse]
         if _state(was) != _state(now):
+            comparison.difference = f"`{step.actions[-1].text}` {_difference(was, now)}"
             break
         base_before = was
         new_before = now
@@ -64,6 +69,26 @@ def _tasks_on_named_machines(step: Step, before: Outcome) -> list[tuple[str, str
 def _state(outcome: Outcome) -> object:
     tasks = [(task.service, sorted(_settings([task]))) for task in outcome.running]
     return outcome.exit_codes, sorted(tasks)
+
+
+def _difference(was: Outcome, now: Outcome) -> str:
+    if was.exit_codes != now.exit_codes:
+        return f"exits with {now.exit_codes}, was {was.exit_codes}"
+    if len(was.running) != len(now.running):
+        return f"leaves {len(now.running)} tasks, was {len(was.running)}"
+    return "leaves other tasks"
+
+
+def _failures(was: Outcome, now: Outcome) -> Iterator[tuple[Kind, str]]:
+    for service in sorted({task.service for task in now.failed}):
+        if not _of(service, was.failed):
+            yield Kind.RESTART, f"tasks of {service} fail, and none did"
+
+
+def _overlaps(was: Outcome, now: Outcome) -> Iterator[tuple[Kind, str]]:
+    for service in sorted({*now.overlaps} - {*was.overlaps}):
+        if any(task.volumes for task in _of(service, now.running)):
+            yield Kind.WRITERS, f"a slot of {service} has two processes"
 
 
 def _refusals(was: Outcome, now: Outcome) -> Iterator[tuple[Kind, str]]:

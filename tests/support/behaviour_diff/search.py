@@ -28,6 +28,7 @@ class Search:
         self.findings: list[Finding] = []
         self.steps = 0
         self.skipped_steps = 0  # those after the two clusters have come to differ
+        self.differences: list[str] = []  # those that are no findings
 
     def try_seed(self, seed: int) -> None:
         """Raises CannotCompare."""
@@ -35,6 +36,8 @@ class Search:
         self.findings += _findings(seed, scenario, comparison)
         self.steps += len(scenario.steps)
         self.skipped_steps += len(scenario.steps) - comparison.compared_steps
+        if comparison.difference and not comparison.regressions:
+            self.differences.append(f"seed {seed}: {comparison.difference}")
 
     def shrink(self) -> None:
         """Shrink the shortest finding of each kind. All of them would take too long."""

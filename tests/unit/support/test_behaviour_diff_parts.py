@@ -46,6 +46,8 @@ def kinds(base, new):
         (outcome(), Outcome(exit_codes=[0]), Kind.GAP),
         (outcome(), outcome(files={"/data/a": None}), Kind.VALUE),
         (outcome(), outcome(ran=[WEB]), Kind.RESTART),
+        (outcome(), dataclasses.replace(outcome(), failed=[WEB]), Kind.RESTART),
+        (outcome(), dataclasses.replace(outcome(), overlaps=["web"]), Kind.WRITERS),
     ],
 )
 def test_a_change_counts_in_one_direction_only(better, worse, kind):
@@ -78,6 +80,12 @@ def test_a_finding_is_shrunk_to_a_scenario_with_the_results_of_the_base(capsys):
     assert summary == f"A new refusal:\n  seed 814, `{refused}`: exit code 1, was 0"
     [step] = parse(text).steps[SETUP_STEPS:]
     assert (step.actions[0].text, step.body[0]) == (refused, "exit      0")
+
+
+def test_a_refusal_that_is_gone_is_named_but_no_finding(capsys):
+    refused = "shoal stack rollback shop"
+    assert run(lambda given: (reply(given, refused), reply(given)), [814], shrink=False) == 0
+    assert f"seed 814: `{refused}` exits with [0], was [1]" in capsys.readouterr().err
 
 
 def test_a_crash_on_either_side_is_no_success(capsys):
