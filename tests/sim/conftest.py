@@ -6,8 +6,6 @@ from collections.abc import Callable, Iterator, Mapping
 
 import pytest
 
-from cli.commands.stacks import stack_deployments
-from cli.project_paths import git_files
 from manager.dry_run import simulation
 from tests.support.simulation.verdicts import record_false_successes
 from tests.support.simulation.virtual_time import loop_factories
@@ -20,11 +18,9 @@ def pytest_asyncio_loop_factories(
 
 
 @pytest.fixture(autouse=True)
-def no_real_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
-    """These deadlines are in real time, and in CI the simulations may wait long for the CPU."""
+def dry_runs_without_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The deadline is in real time, and in CI the simulations may wait long for the CPU."""
     monkeypatch.setattr(simulation, "DEADLINE_S", math.inf)
-    for module in (stack_deployments, git_files):
-        monkeypatch.setattr(module, "_GIT_S", None)
 
 
 @pytest.fixture(autouse=True)

@@ -19,7 +19,6 @@ ONLY = os.environ.get("SEED")
 STORE_SEEDS = (3, 4, next(seed for seed in range(99) if Profile.of(seed).files))
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("part", [0] if ONLY else range(GROUPS))
 def test_raft_loses_no_write_under_random_failures(part: int) -> None:
     seeds = [int(ONLY)] if ONLY else range(part, SEEDS, GROUPS)

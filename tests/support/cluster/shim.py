@@ -123,6 +123,8 @@ class Process:
 
     def write(self, inside: str, text: str) -> None:
         path = self.path(inside)
+        places = self.machine.config.state_dir.parent, self.machine.cluster.shared
+        assert any(map(path.is_relative_to, places)), f"{path} is a file of the real machine"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
 

@@ -11,6 +11,7 @@ import fcntl
 import functools
 import math
 import os
+import random
 import socket
 import sqlite3
 import ssl
@@ -125,6 +126,8 @@ def _replace_processes(patch: Patch, loop: VirtualTimeLoop) -> None:
     patch.setattr("manager.manager.RaftNode", create_raft_node)
     patch.setattr("manager.dry_run.simulation._YIELD_S", 0)
     patch.setattr("node.daemon.is_host_shutting_down", bool)
+    for module in ("manager.routes.probes", "worker.proxy.http_status_check"):
+        patch.setattr(f"{module}.random", random.Random(0))
     patch.delenv("NOTIFY_SOCKET", raising=False)
 
 
@@ -364,6 +367,9 @@ def _replace_terminal(patch: Patch, cluster: "SimulatedCluster", root: Path) -> 
     patch.setattr("cli.output.closed_stdio.tolerate_closed_streams", _ignore)
     for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME", "XDG_CONFIG_HOME", "DOCKER_CONFIG"):
         patch.setenv(name, str(root / "home" / name.lower()))
+    # git runs in real time, and a simulation may wait long for the CPU.
+    patch.setattr("cli.commands.stacks.stack_deployments._GIT_S", None)
+    patch.setattr("cli.project_paths.git_files._GIT_S", None)
     patch.setenv("GIT_CONFIG_GLOBAL", os.devnull)
 
 
