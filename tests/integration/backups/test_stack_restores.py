@@ -62,7 +62,6 @@ def test_a_file_and_a_stack_come_back(cluster, shoal, tmp_path):
     shoal("service", "rm", "shop_db", "shop_web")
 
 
-@pytest.mark.release_check
 def test_a_job_s_backup_outlives_the_forgotten_volume(cluster, shoal):
     (first, home), store = cluster.machines, cluster.directory / "store"
     store.mkdir()

@@ -51,6 +51,5 @@ def test_without_a_quorum_lost_tasks_are_avoided_and_a_crashed_one_restarts(site
     assert broken_promises(site, ROWS["quorum"]) == []
 
 
-@pytest.mark.release_check
 def test_connections_to_a_dead_node_end_and_other_replicas_answer(site: Site) -> None:
     assert broken_promises(site, ROWS["dies"]) == []

@@ -83,7 +83,6 @@ def lab(cluster: Cluster) -> Cluster:
     return cluster
 
 
-@pytest.mark.release_check
 def test_a_drain_loses_no_request_and_no_job(lab: Cluster, tmp_path: Path) -> None:
     first, _, last = lab.machines
     for name in ("m1", "m2"):
