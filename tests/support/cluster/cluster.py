@@ -222,8 +222,8 @@ class SimulatedCluster:
         for machine in self.machines:
             for process in machine.daemon_processes:
                 await process.reap()
-        for transport in list(self.network.transports):
-            transport.close()
+        self.network.close()
+        await asyncio.sleep(0)
         await self.registry.server.shutdown(0)
 
 

@@ -9,11 +9,13 @@ import contextlib
 import contextvars
 import dataclasses
 import errno
+import functools
 import ipaddress
 import os
 import socket
 import ssl
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 from common.wire.rpc import SILENCE_MS
@@ -136,8 +138,7 @@ class Transport(asyncio.Transport):
         self._is_closing = True
         del self._network.transports[self]
         self.write_eof()
-        if self._protocol is not None:
-            self._loop.call_soon(self._report_loss, error, context=self.context)
+        self._loop.call_soon(self._report_loss, error, context=self.context)
 
     abort = close
 
@@ -155,7 +156,10 @@ class Transport(asyncio.Transport):
     def _report_loss(self, error: OSError | None) -> None:
         protocol = self._protocol
         self._protocol = None
-        protocol.connection_lost(error)
+        # The garbage collector does not look into this object, which leads back to the daemon.
+        self.extra.pop("ssl_object", None)
+        if protocol is not None:
+            protocol.connection_lost(error)
 
     def _receive(self, data: bytes) -> None:
         if not self._is_closing:
@@ -198,6 +202,7 @@ class Network:
         self.find_forwarded: Callable[[str, int], Listener | None] = lambda *_: None
         self._listeners: dict[tuple[str, int], Listener] = {}
         self._broken: set[frozenset[str]] = set()  # addresses, and pairs of addresses
+        self._handshakes = functools.cache(_handshake)
 
     def reaches(self, source: str, target: str) -> bool:
         return source == target or not any(link <= {source, target} for link in self._broken)
@@ -240,7 +245,7 @@ class Network:
         if ssl is not None:
             await self._wait_for_server(listener, target)
             if listener.tls is not None:
-                client_tls, server_tls = _handshake(ssl, listener.tls, server_hostname)
+                client_tls, server_tls = self._open_session(ssl, listener.tls, server_hostname)
         near = self.connect(local_address(), target, listener, ssl_object=server_tls)
         near.extra.update(ssl_object=client_tls, listener=listener)
         protocol = make_protocol()
@@ -267,6 +272,22 @@ class Network:
 
         asyncio.get_running_loop().call_soon(accept, context=far.context)
         return near
+
+    def close(self) -> None:
+        self._handshakes.cache_clear()
+        for transport in list(self.transports):
+            transport.close()
+
+    def _open_session(
+        self, client_context: ssl.SSLContext, server_context: Any, hostname: str | None
+    ) -> tuple[ssl.SSLObject, ssl.SSLObject]:
+        """Reuse an earlier handshake with the same credentials, because one takes milliseconds."""
+        current = SimpleNamespace(context=server_context)
+        if server_context.sni_callback is not None:
+            server_context.sni_callback(current, hostname, server_context)
+        client, server = self._handshakes(client_context, current.context, hostname)
+        client.do_handshake()  # checks again whether the server's certificate is revoked
+        return client, server
 
     async def _reach(self, target: str, port: int) -> Listener:
         """Wait for the answer to a SYN, which the kernel also gives for a daemon that hangs."""
