@@ -124,7 +124,7 @@ real-time-tests: setup test-programs conda-programs
 
 .PHONY: sim-tests
 sim-tests: setup ## run the simulations, in the CPU time that nothing else wants
-	$(WHEN_IDLE) $(PYTEST) -n 2 --dist worksteal --timeout 1800 tests/sim
+	$(WHEN_IDLE) $(PYTEST) -n 2 --dist worksteal --timeout 1800 -m 'not release_check' tests/sim
 
 .PHONY: slow-tests
 slow-tests: setup ## run the unit tests that `make test` leaves out
@@ -234,7 +234,7 @@ sim: setup ## run the simulations with more random seeds: make sim SEEDS=2000, o
 	SEEDS=$${SEEDS:-2000} $(BIN)/pytest -q --timeout 0 tests/sim -k "$${TEST:-test}"
 
 .PHONY: volume-finder
-volume-finder: setup ## look for commands and faults that lose files of volumes: make volume-finder SEEDS=10000, or SEEDS=500-599
+volume-finder: setup ## look for commands and faults that lose files of volumes: make volume-finder SEEDS=500, or SEEDS=500-599
 	@$(BIN)/python -m tests.support.finders.volume_finder $(if $(SEEDS),--seeds $(SEEDS)) $(if $(STEPS),--steps '$(STEPS)') $(ARGS)
 
 .PHONY: project-finder

@@ -179,6 +179,7 @@ async def test_each_service_gets_its_data_on_fewer_or_more_machines(names: str) 
         assert (places["a"] == "m1") == ("m1" in names) == ("a now has the constraint" not in said)
 
 
+@pytest.mark.release_check
 async def test_an_interrupted_recovery_continues_and_replaces_no_used_volume() -> None:
     for steps in itertools.count():
         async with three_databases() as world:

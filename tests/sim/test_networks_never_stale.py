@@ -35,7 +35,7 @@ from worker.network.overlay import encryption, overlay
 from worker.network.overlay.routing_mesh import RoutingMesh
 
 S = TaskState
-SEEDS = int(os.environ.get("NETWORK_SEEDS", "4"))
+SEEDS = int(os.environ.get("NETWORK_SEEDS", "4" if "SEEDS" in os.environ else "1"))
 STEPS = 80
 HEALED_S = 20
 NAMES = ("web", "api", "db")

@@ -16,6 +16,7 @@ from manager.volume_rules import (
 )
 from tests.support.finders.volume_finder.draw import sequence
 from tests.support.finders.volume_finder.runs import run
+from tests.support.lab.matrices import split_cases
 
 CASES = {
     "a second replica": "deploy web; deploy web replicas=2; scale web 3",
@@ -304,7 +305,7 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("case", split_cases(CASES, in_ci=list(CASES)[::4]))
 def test_a_known_case_keeps_the_promise(case: str) -> None:
     outcome = run(CASES[case].split("; "))
     assert outcome.broken is None, "\n".join(outcome.log)

@@ -16,7 +16,7 @@ from manager.dispatcher.assignments import assignments
 from tests.support.simulation.agents_world import AgentsWorld, Machine
 
 S = TaskState
-SEEDS = int(os.environ.get("AGENT_SEEDS", "15"))
+SEEDS = int(os.environ.get("AGENT_SEEDS", "15" if "SEEDS" in os.environ else "5"))
 STEPS = 150
 # seconds; a node that was connected for so long must have confirmed a task's stop in time
 SETTLED_S = 3.5
