@@ -1,0 +1,152 @@
+"""Plays a case, and measures what visitors and files would have met."""
+
+import asyncio
+import dataclasses
+import functools
+
+from common.model.cluster import Cluster
+from common.model.node import Node
+from common.model.service import Service
+from common.model.task import Task, TaskState
+from common.protocol.endpoint_table import IngressBackend
+from tests.support.cluster import visitors
+from tests.support.cluster.cluster import SimulatedCluster, simulated_cluster
+from tests.support.cluster.registry import Program
+from tests.support.cluster.shim import Process
+from tests.support.finders.outage_finder.case import FAULTS, OPERATIONS, SHAPES, Case, Fault
+from tests.support.finders.outage_finder.wake_ups import watch_for_missed_wake_ups
+from tests.support.simulation.virtual_time import VirtualTimeLoop
+
+_SAMPLE_S = 0.25
+
+
+@dataclasses.dataclass
+class Outcome:
+    """Times are seconds, and moments are counted from the operation."""
+
+    outage_s: float = 0  # without a serving replica
+    two_writers_s: float = 0
+    no_quorum_s: float = 0
+    stop_orders: dict[str, float] = dataclasses.field(default_factory=dict)  # by task id
+    missed_wake_ups: set[str] = dataclasses.field(default_factory=set)
+    has_settled: bool = False
+    ends_in_outage: bool = False
+    timeline: list[tuple[float, str]] = dataclasses.field(default_factory=list)
+
+
+@functools.lru_cache(maxsize=2048)  # many cases have the same parts
+def play(case: Case) -> Outcome:
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        return runner.run(_play(case))
+
+
+async def _play(case: Case) -> Outcome:
+    outcome = Outcome()
+    async with simulated_cluster(managers=3) as cluster:
+        await _prepare(cluster, case)
+        lead_s = 1 - min([0, *(fault.at_s for fault in case.faults)])
+        async with asyncio.TaskGroup() as group:
+            watchers = [
+                group.create_task(_measure(cluster, outcome, -lead_s)),
+                group.create_task(watch_for_missed_wake_ups(cluster, outcome.missed_wake_ups)),
+            ]
+            faults = [_cause(cluster, fault, lead_s) for fault in case.faults]
+            await asyncio.gather(_operate(cluster, case.operation, lead_s), *faults)
+            quiet_s = SHAPES[case.shape].boot_s + SHAPES[case.shape].stop_s + 5
+            outcome.has_settled = await cluster.settle(quiet_s, deadline_s=150)
+            outcome.ends_in_outage = not visitors.serving(cluster)
+            for watcher in watchers:
+                watcher.cancel()
+    return outcome
+
+
+async def _prepare(cluster: SimulatedCluster, case: Case) -> None:
+    shape = SHAPES[case.shape]
+    program = Program(boot_s=shape.boot_s, stop_s=shape.stop_s)
+    for image in ("web:1", "web:2"):
+        cluster.registry.push(image, program, Healthcheck={"Test": ["CMD", "check"]})
+    options = shape.options.format(shared=cluster.shared)
+    if shape.loss_grace_s:
+        options += f" --loss-grace {shape.loss_grace_s}s"
+    await cluster.shoal(f"service create --name web --publish 8080:80 {options} web:1")
+    if case.operation == "rollback":
+        await cluster.shoal("service update --env-add A=0 web")
+    wanted = cluster[case.leader]
+    if wanted is not cluster.leader:
+        await cluster.manager.raft.transfer_leadership(wanted.manager.raft.member_id)
+        await asyncio.sleep(3)
+
+
+async def _operate(cluster: SimulatedCluster, operation: str, after_s: float) -> None:
+    """Type the command. Like a person, repeat it if no leader has taken it."""
+    await asyncio.sleep(after_s)
+    if operation == "join":
+        await cluster.add_machine("w1")
+    for _ in range(5):
+        await cluster.until(lambda: _has_quorum(cluster) and cluster.find_leader())
+        if not (line := OPERATIONS[operation]):
+            return
+        if operation == "join":
+            token = cluster.view().find(Cluster)[0].root_ca.join_token_worker
+            line += f" --token {token} {cluster.leader.address}"
+        result = await cluster.attempt(line, on="w1" if operation == "join" else "")
+        if result.exit_code == 0:
+            return
+        await asyncio.sleep(2)
+    raise AssertionError(f"shoal {line}: {result.output}")
+
+
+async def _cause(cluster: SimulatedCluster, fault: Fault, lead_s: float) -> None:
+    kind = FAULTS[fault.kind]
+    for pause_s, method in ((lead_s + fault.at_s, kind.begin), (kind.lasts_s, kind.end)):
+        await asyncio.sleep(pause_s)
+        if work := getattr(cluster[fault.machine], method)():
+            await work
+
+
+def _has_quorum(cluster: SimulatedCluster) -> bool:
+    return sum(bool(machine.is_responsive and machine.manager) for machine in cluster.machines) > 1
+
+
+async def _measure(cluster: SimulatedCluster, outcome: Outcome, now_s: float) -> None:
+    while True:
+        serving = _serving(cluster)
+        slots = [process.name for process in cluster.running()]
+        if not serving:
+            outcome.outage_s += _SAMPLE_S
+        if len(set(slots)) < len(slots):
+            outcome.two_writers_s += _SAMPLE_S
+        if not _has_quorum(cluster):
+            outcome.no_quorum_s += _SAMPLE_S
+        for task in cluster.view().all(Task):
+            if task.status.state is TaskState.RUNNING and not task.desired_state.to_run:
+                outcome.stop_orders.setdefault(task.id, now_s)
+        state = f"{len(serving)} of {len(slots)} serve; {_describe_store(cluster)}"
+        if not outcome.timeline or outcome.timeline[-1][1] != state:
+            outcome.timeline.append((now_s, state))
+        await asyncio.sleep(_SAMPLE_S)
+        now_s += _SAMPLE_S
+
+
+def _serving(cluster: SimulatedCluster) -> list[Process]:
+    """Leave out replicas that are only in the outdated table of a daemon that hangs or is gone."""
+    active = {
+        item.task_id
+        for machine in cluster.machines
+        for item in machine.networks.table.items()
+        if machine.is_responsive and isinstance(item, IngressBackend) and item.active
+    }
+    return [process for process in visitors.serving(cluster) if process.task_id in active]
+
+
+def _describe_store(cluster: SimulatedCluster) -> str:
+    view = cluster.view()
+    names = {node.id: node.description.hostname for node in view.all(Node)}
+    nodes = " ".join(node.status.state.value for node in view.find(Node))
+    tasks = ", ".join(
+        f"{task.slot}@{names.get(task.node_id)} {task.status.state.name}>{task.desired_state.name}"
+        for task in view.find(Task)
+        if not task.status.state.has_ended
+    )
+    update = view.find(Service)[0].update_status
+    return f"{nodes}; {tasks.lower()}; {update.message if update else ''}"
