@@ -110,6 +110,7 @@ class Orchestrator:
         self._came_back = False
         self._is_upgraded = False  # True: the cluster has begun to work as a later release
         self._wake: dict[str, dt.datetime] = {}
+        self._updating: dict[str, None] = {}  # ids of services with an update in progress
         # Service id -> `ServiceContext.ran`.
         self._ran: dict[str, dict[str, dt.timedelta]] = {}
         self._dependency_index = DependencyIndex()
@@ -124,6 +125,7 @@ class Orchestrator:
         self._dirty = {}
         self._nodes, self._wake, self._ran, self._trackers, self._settled = {}, {}, {}, {}, {}
         self._came_back = False
+        self._updating = {}
         self._dependency_index = DependencyIndex()
         self._group_index = GroupIndex()
         # Id of a replicated service -> its tasks.
@@ -234,6 +236,7 @@ class Orchestrator:
             if task.service_id and (should_run(task) or not task.status.state.has_ended):
                 self._dirty[task.service_id] = None
         if self._nodes or self._came_back:
+            self._dirty |= self._updating  # a node without their tasks may be their spare room
             for mode in EVERYWHERE:
                 self._dirty |= {service.id: None for service in tx.find(Service, mode=mode)}
         for node_id, slight in self._nodes.items() if self._trackers else ():
@@ -373,11 +376,14 @@ class Orchestrator:
         if action == "remove":
             self._dependency_index.remove(service.id)
             self._group_index.remove(service.id)
-            for memory in (self._dirty, self._wake, self._ran, self._trackers):
+            for memory in (self._dirty, self._wake, self._ran, self._trackers, self._updating):
                 memory.pop(service.id, None)
             return
         self._dependency_index.put(service)
-        if not update.is_in_progress(service):
+        if update.is_in_progress(service):
+            self._updating[service.id] = None
+        else:
+            self._updating.pop(service.id, None)
             self._ran.pop(service.id, None)
         self._dirty[service.id] = None
 
@@ -399,7 +405,7 @@ class Orchestrator:
             has_other_volumes = task.status.anonymous_volumes != old.status.anonymous_volumes
             if task.status.image_env != old.status.image_env or (has_other_volumes and task.stack):
                 self._dirty[task.service_id] = None
-            frees = _lets_old_stop(old, task)
+            frees = _lets_old_stop(old, task, is_updating=task.service_id in self._updating)
             if state is before and task.desired_state is old.desired_state and not frees:
                 return
             if state.has_ended and not before.has_ended:
@@ -419,19 +425,21 @@ class Orchestrator:
         self._note(task)
 
 
-def _lets_old_stop(old: Task, task: Task) -> bool:
+def _lets_old_stop(old: Task, task: Task, *, is_updating: bool) -> bool:
     """Whether the previous task of a slot may stop, because its new task has changed.
 
     `old` and `task` are the new task before and after the change. In a stop-first update, the
     previous task runs until a node has prepared the new task, or until no node is found for it.
+    A start-first update may have to make room, too (`tight_updates.must_make_room`).
     """
     if task.status.reason_code == Reason.NO_ROOM_FOR_TWO and old.status != task.status:
         return True
-    if task.desired_state is not TaskState.READY:
-        return False
     if not task.status.state.has_node:
         has_changed = task.status.err != old.status.err or task.status.reason != old.status.reason
-        return bool(task.status.err) and has_changed
+        may_replace = is_updating or task.desired_state is TaskState.READY
+        return may_replace and bool(task.status.err) and has_changed
+    if task.desired_state is not TaskState.READY:
+        return False
     return task.status.state is TaskState.READY and old.status.state is not TaskState.READY
 
 
