@@ -81,6 +81,7 @@ class Reason(enum.StrEnum):
 
     # Nodes
     NODE_LEFT = enum.auto()
+    NODE_RECONNECTING = enum.auto()  # it was ready until an election, so it is not booting
     NODE_CLONED = enum.auto()
     DISK_FULL = enum.auto()
     MANAGER_PAUSED = enum.auto()  # its disk is full, too

@@ -1,7 +1,7 @@
 """Reads and writes the stored state of nodes for the dispatcher."""
 
 import datetime as dt
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from msgspec.structs import replace
 
@@ -25,21 +25,25 @@ def ingress_network_name(view: View) -> str:
     return next((one.ingress.name if one.ingress else "" for one in view.find(Cluster)), INGRESS)
 
 
-def set_all_unknown(tx: Tx) -> bool:
+def set_all_unknown(tx: Tx, starting: Container[str] = ()) -> bool:
     """Set all nodes to UNKNOWN, except those that are down, for a new leader.
 
-    The new leader has not heard from these nodes yet. Return True if some nodes are left for
-    another call, because a Raft entry has a limited size.
+    The new leader has not heard from these nodes yet. The next leader can tell those that may be
+    `starting` from the others. Return True if some nodes are left for another call, because a Raft
+    entry has a limited size.
     """
-    settled = (NodeState.DOWN, NodeState.UNKNOWN)
-    known = [node for node in tx.all(Node) if node.status.state not in settled]
-    for node in sorted(known, key=lambda node: node.id):
+    for node in sorted(tx.all(Node), key=lambda node: node.id):
+        code = "" if node.id in starting else Reason.NODE_RECONNECTING.value
+        is_set = node.status.state is NodeState.UNKNOWN and node.status.reason_code == code
+        if is_set or node.status.state is NodeState.DOWN:
+            continue
         if tx.is_full:
             return True
         status = replace(
             node.status,
             state=NodeState.UNKNOWN,
             message="the leader changed; waiting for the node",
+            reason_code=code,
         )
         tx.put(replace(node, status=status))
     return False

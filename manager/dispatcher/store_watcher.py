@@ -70,9 +70,9 @@ class StoreWatcher:
         starting = {
             node.id
             for node in self._store.view().find(Node)
-            if may_be_starting(node.status.state, first_leader=first_leader)
+            if may_be_starting(node.status, first_leader=first_leader)
         }
-        while await self._store.update(node_status.set_all_unknown):
+        while await self._store.update(lambda tx: node_status.set_all_unknown(tx, starting)):
             pass
         with contextlib.suppress(WatchLagged):
             watcher.take_events()  # drop them: their changes are already in the view

@@ -23,7 +23,7 @@ other. Managers are an exception: if the new leader gets no Raft messages from a
 that node is lost after the usual time.
 
 After a power cut, some machines start more slowly than others. So a node gets a minute or more if
-the previous leader has not heard from it either, or if there was none (`startup_grace.py`).
+no leader has heard from it since the managers were off (`startup_grace.py`).
 
 An overloaded machine may be silent, too. So before a silent node is lost, the leader tries to
 connect to its cluster listener. If that works, the node gets more time (`tcp_probe.py`). If

@@ -6,23 +6,23 @@ would run again before their replacements. The leader cannot distinguish a slow 
 failed one, but it knows how long the other machines took.
 """
 
-from common.model.node import NodeState
+from common.model.node import NodeState, NodeStatus
+from common.reason_codes import Reason
 
 GRACE_MIN_S = 60.0
 GRACE_MAX_S = 600.0
 GRACE_FACTOR = 2.0  # to start, a machine may take this many times as long as the slowest so far
 
 
-def may_be_starting(state: NodeState, *, first_leader: bool) -> bool:
+def may_be_starting(status: NodeStatus, *, first_leader: bool) -> bool:
     """Whether the node may still be starting.
 
-    This is assumed if the previous leader did not hear from the node, or if there was none.
-
-    `state` is the node's state when the new leader was elected. It is UNKNOWN if the node did not
-    connect to the previous leader either. `first_leader` is true if this manager knows of no
-    earlier leader.
+    This is assumed if no leader has heard from the node since the managers were off. `status` is
+    from before the election. `first_leader` is true if this manager knows of no earlier leader.
     """
-    return first_leader or state is NodeState.UNKNOWN
+    if first_leader:
+        return True
+    return status.state is NodeState.UNKNOWN and status.reason is not Reason.NODE_RECONNECTING
 
 
 def startup_grace_s(slowest_s: float) -> float:

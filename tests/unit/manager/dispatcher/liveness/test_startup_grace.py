@@ -2,7 +2,8 @@
 
 import pytest
 
-from common.model.node import NodeState
+from common.model.node import NodeState, NodeStatus
+from common.reason_codes import Reason
 from manager.dispatcher.liveness.liveness import BUSY_S, Liveness
 from manager.dispatcher.liveness.startup_grace import may_be_starting, startup_grace_s
 
@@ -18,9 +19,15 @@ def test_a_node_may_take_twice_as_long_to_start_as_the_slowest_so_far(
 
 
 def test_a_ready_node_may_be_starting_only_if_there_was_no_leader_before() -> None:
-    assert may_be_starting(NodeState.READY, first_leader=True)
-    assert not may_be_starting(NodeState.READY, first_leader=False)
-    assert may_be_starting(NodeState.UNKNOWN, first_leader=False)
+    assert may_be_starting(NodeStatus(state=NodeState.READY), first_leader=True)
+    assert not may_be_starting(NodeStatus(state=NodeState.READY), first_leader=False)
+    assert may_be_starting(NodeStatus(state=NodeState.UNKNOWN), first_leader=False)
+
+
+def test_a_node_that_an_election_has_made_unknown_is_starting_only_after_a_power_cut() -> None:
+    status = NodeStatus(state=NodeState.UNKNOWN, reason_code=Reason.NODE_RECONNECTING.value)
+    assert not may_be_starting(status, first_leader=False)
+    assert may_be_starting(status, first_leader=True)
 
 
 def test_a_starting_node_is_lost_after_twice_the_start_time_of_others() -> None:
