@@ -75,6 +75,8 @@ class Reason(enum.StrEnum):
     # Updates
     GROUP_TURN = enum.auto()  # another member of its group is being replaced
     GROUP_MAJORITY = enum.auto()  # its group cannot spare another member
+    NODE_SILENT = enum.auto()  # the gap after a stop would last until a node answers
+    NODE_DOWN = enum.auto()  # a replica there may still run, or has yet to be replaced
     TASK_UNPLACED = enum.auto()
     TASK_FAILED = enum.auto()  # so the update is paused, or being rolled back
     REBALANCING_FAILED = enum.auto()
@@ -82,6 +84,7 @@ class Reason(enum.StrEnum):
     # Nodes
     NODE_LEFT = enum.auto()
     NODE_RECONNECTING = enum.auto()  # it was ready until an election, so it is not booting
+    NODE_STOPPING = enum.auto()  # it shuts down or leaves, and its containers still run
     NODE_CLONED = enum.auto()
     DISK_FULL = enum.auto()
     MANAGER_PAUSED = enum.auto()  # its disk is full, too
@@ -116,7 +119,8 @@ NODE_MEMORY = "memory of the node"
 DEPENDENCIES = (Reason.DEPENDENCY, Reason.DEPENDENCY_INCOMPLETE, Reason.DEPENDENCY_MISSING)
 # Why an update replaces no task yet
 GROUP_WAITS = (Reason.GROUP_TURN, Reason.GROUP_MAJORITY)
-UPDATE_HELD = (*DEPENDENCIES, *GROUP_WAITS, Reason.BACKUP_HOOK, Reason.VOLUME_MOVING)
+NODE_WAITS = (Reason.NODE_SILENT, Reason.NODE_DOWN)
+UPDATE_HELD = (*DEPENDENCIES, *GROUP_WAITS, *NODE_WAITS, Reason.BACKUP_HOOK, Reason.VOLUME_MOVING)
 START_OVERDUE = (Reason.NOT_LISTENING, Reason.BAD_RESPONSE)
 # A task that may be setting up its data, so that nothing stops it unasked
 START_FAILED = (*START_OVERDUE, Reason.NEVER_HEALTHY)  # though the task has not ended

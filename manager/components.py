@@ -188,7 +188,7 @@ class ManagerComponents:
     def _create_loops(self, dispatcher: Dispatcher, route_checks: RouteChecks) -> list[Loop]:
         scheduler = Scheduler(dispatcher.resources, stacks=ComposeRules())
         return [
-            *leader_loops.service_loops(self._ids, scheduler),
+            *leader_loops.service_loops(self._ids, scheduler, dispatcher.silent_nodes),
             ClusterUpgrader(),
             RecoveryGate(Deployer(self.api.deployments, route_checks)),
             RecoveryGate(ReleaseWatcher()),

@@ -9,11 +9,14 @@ from manager.allocator.allocator import Allocator
 from manager.backups.recovery.loop_gate import RecoveryGate
 from manager.control.loop import Loop, LoopTurnLock, run
 from manager.orchestrator.orchestrator import Orchestrator
+from manager.orchestrator.reconcile_state import SilentNodes
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Store
 
 
-def service_loops(ids: IdGenerator, scheduler: Scheduler) -> list[Loop]:
+def service_loops(
+    ids: IdGenerator, scheduler: Scheduler, silent_nodes: SilentNodes = dict
+) -> list[Loop]:
     """Return the loops that create the tasks of services, and assign addresses and nodes.
 
     The other loops ask the scheduler for nodes. So the scheduler is the first loop, and usually
@@ -22,7 +25,7 @@ def service_loops(ids: IdGenerator, scheduler: Scheduler) -> list[Loop]:
     return [
         scheduler,
         Allocator(scheduler.place_new_tasks),
-        RecoveryGate(Orchestrator(ids, scheduler.place_new_tasks)),
+        RecoveryGate(Orchestrator(ids, scheduler.place_new_tasks, silent_nodes)),
     ]
 
 

@@ -391,11 +391,14 @@ class Daemon:
         """
         if self._halting:
             extend_timeout(self.engine.max_stop_timeout_s + LEAVE_S)
-        if self._swarm is not None:
-            await (
-                self._swarm.on_host_shutdown() if self._halting else self._swarm.on_daemon_stop()
-            )
+        is_announced = False
+        if self._swarm is not None and self._halting:
+            is_announced = await self._swarm.on_host_shutdown()
+        elif self._swarm is not None:
+            await self._swarm.on_daemon_stop()
         if self._halting:
             await self.engine.stop_for_shutdown()
+        if self._swarm is not None and is_announced:
+            await self._swarm.on_containers_stopped()
         if self._removing:
             await self.networks.leave()

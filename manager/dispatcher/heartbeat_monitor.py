@@ -87,6 +87,9 @@ class HeartbeatMonitor:
         self._records[node_id].end_session()
         self._on_down(node_id)
 
+    def silent_nodes(self) -> list[str]:
+        return self._liveness.silent_nodes(self._listening_s())
+
     def _listening_s(self) -> float:
         """Return the current time, minus the time in which this manager was too busy to listen."""
         now = event_loop_time()

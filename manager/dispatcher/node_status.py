@@ -103,6 +103,7 @@ def set_down(
     why: str = HEARTBEAT_FAILURE,
     *,
     grace: dt.timedelta | None = None,
+    reason_code: str = "",
 ) -> None:
     """Set nodes to DOWN. Nodes that have only fallen silent get a `grace` for their tasks."""
     for node_id in node_ids:
@@ -115,16 +116,18 @@ def set_down(
                 addr=node.status.addr,
                 down_since=since,
                 awaited_until=None if grace is None else since + grace,
+                reason_code=reason_code,
             )
             tx.put(replace(node, status=status))
 
 
-def set_down_on_leave(tx: Tx, node_id: str, now: dt.datetime) -> None:
+def set_down_on_leave(tx: Tx, node_id: str, now: dt.datetime, *, is_stopping: bool = False) -> None:
     """Set a node to DOWN, because it leaves the cluster or its machine shuts down.
 
     Also delete the network attachments of the node's containers that are not tasks.
     """
-    set_down(tx, [node_id], now, LEFT)
+    reason_code = Reason.NODE_STOPPING.value if is_stopping else ""
+    set_down(tx, [node_id], now, LEFT, reason_code=reason_code)
     network_attachments.delete_node_attachments(tx, node_id)
 
 

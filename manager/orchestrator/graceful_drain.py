@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from common.model.node import Availability, Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from manager.orchestrator import dependencies, group_turns, restart, update
+from manager.orchestrator import dependencies, group_turns, node_waits, restart, update
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
@@ -139,7 +139,7 @@ def _may_run_twice(view: View, service: Service) -> bool:
 def _last_replica(
     context: ServiceContext, task_plan: TaskPlan, view: View, serving: list[Task]
 ) -> frozenset[str]:
-    """Return the id of the replica that stays until another one runs elsewhere, if one has to."""
+    """Return the id of the replica that stays for another replica or a node, if one has to."""
     if not serving:
         return frozenset()
     last, is_needed = serving[-1], False
@@ -148,12 +148,12 @@ def _last_replica(
             continue
         if task.status.state.has_node and node_is_drained(context.node(task.node_id)):
             is_needed = True  # this pass replaces it
-        elif task.status.state is TaskState.RUNNING:
+        elif task.status.state is TaskState.RUNNING and task.node_id not in context.silent_nodes():
             return frozenset()
         else:
             is_released = bool(task.waits_for) and not context.waits_for
             is_needed = is_needed or is_released or can_start(view, context.service, task)
-    if not is_needed:
+    if not (is_needed or node_waits.holds_up_drain(context, task_plan, last)):
         return frozenset()
     task_plan.schedule_wakeup(context.now + _RECHECK)
     return frozenset({last.id})

@@ -46,9 +46,11 @@ from manager.orchestrator.image_data_directory import with_image_data_directory
 from manager.orchestrator.jobs import GlobalJobMode, ReplicatedJobMode
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
+    SilentNodes,
     SlotKey,
     TaskPlan,
     default_log_driver,
+    is_stopping,
     is_unassigned,
     node_is_down,
     should_run,
@@ -98,7 +100,13 @@ EVERYWHERE = ("global", "global-job")
 class Orchestrator:
     """Loop of the leader that creates and stops the tasks of services."""
 
-    def __init__(self, ids: IdGenerator, placing: PlaceTasks = skip_placement) -> None:
+    def __init__(
+        self,
+        ids: IdGenerator,
+        placing: PlaceTasks = skip_placement,
+        silent_nodes: SilentNodes = dict,
+    ) -> None:
+        self._silent_nodes = functools.cache(silent_nodes)  # for one pass
         self._ids = ids
         self._placing = placing
         # Ids of services to check, in the order in which they changed.
@@ -207,6 +215,7 @@ class Orchestrator:
         return min(self._wake.values(), default=None)
 
     def reconcile(self, tx: Tx, now: dt.datetime) -> None:
+        self._silent_nodes.cache_clear()
         self._collect(tx, now)
         self._looked_at = 0
         for id in list(itertools.islice(self._dirty, SERVICES_PER_PASS)):
@@ -265,6 +274,7 @@ class Orchestrator:
             node=functools.cache(lambda id: view.get(Node, id)),
             now=now,
             new_id=self._ids.new,
+            silent_nodes=self._silent_nodes,
             log_driver=default_log_driver(next(iter(view.find(Cluster)), None)),
             ran=self._ran.get(service.id, {}),
             waits_for=Cause(waits.tasks_reason, waits.tasks),
@@ -536,7 +546,7 @@ def _facts(node: Node) -> tuple[object, ...]:
     nodes to "unknown" until they connect, and this does not affect running tasks.
     """
     said = node.status
-    absence = said.down_since, said.reached_by, node_is_down(node)
+    absence = said.down_since, said.reached_by, node_is_down(node), is_stopping(node)
     return node.spec, node.role, node.description, said.addr, absence
 
 

@@ -6,7 +6,7 @@ number for replicated services, and the node's id for global ones.
 
 import dataclasses
 import datetime as dt
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -17,7 +17,7 @@ from common.model.node import Availability, Node, NodeState
 from common.model.proxy_network import is_proxy
 from common.model.service import Service
 from common.model.task import LogDriver, Task, TaskState, TaskStatus
-from common.reason_codes import NO_CAUSE, Cause
+from common.reason_codes import NO_CAUSE, Cause, Reason
 from common.volumes import anonymous_volumes
 from manager.allocator.allocations import PENDING_MESSAGE, needs_no_allocation
 from manager.control.chunked_iteration import by_age
@@ -27,8 +27,12 @@ from manager.specs.outdated_tasks import is_task_outdated
 from manager.specs.replication_groups import Group
 
 SlotKey = int | str  # number of a slot, or id of its node
+# Returns the nodes that are not down, but do not answer, with the ids of their networks.
+SilentNodes = Callable[[], Mapping[str, Container[str]]]
 
 MAX_CLOCK_SKEW = dt.timedelta(minutes=1)  # largest clock difference expected between two leaders
+# Added to the stop grace period, because a task first leaves the load balancers, and then stops.
+STOP_MARGIN = dt.timedelta(seconds=15)
 
 _ENDED = (TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED)
 
@@ -63,6 +67,7 @@ class ServiceContext:
     spared: frozenset[str] = frozenset()
     group: Group | None = None
     peer_tasks: Sequence[Task] = ()
+    silent_nodes: SilentNodes = dict
 
     def for_replacement(self, task: Task | None) -> "ServiceContext":
         """Return the context for the next task in the slot of `task`.
@@ -269,9 +274,44 @@ def must_evict(context: ServiceContext, task_plan: TaskPlan, node: Node | None) 
     return False
 
 
-def has_stopped(task: Task, node: Node | None) -> bool:
-    """Whether `task` uses no resources any more. This is assumed if `node` is down or removed."""
-    return is_unassigned(task) or task.status.state.has_ended or node_is_down(node)
+def is_stopping(node: Node) -> bool:
+    """Whether `node` has announced its shutdown, and not yet the end of its containers."""
+    return node.status.reason_code == Reason.NODE_STOPPING and node_is_down(node)
+
+
+def has_stopped(context: ServiceContext, task: Task) -> bool:
+    """Whether `task` counts as stopped, so that its successor need not wait for it."""
+    if not task.status.state.on_node:
+        return True
+    return node_is_down(context.node(task.node_id)) and not presumed_stop_time(context, task)
+
+
+def is_on_down_node(context: ServiceContext, task: Task) -> bool:
+    """Whether the node of `task` has gone down without a report of its end."""
+    return task.status.state.on_node and node_is_down(context.node(task.node_id))
+
+
+def presumed_stop_time(context: ServiceContext, task: Task) -> dt.datetime | None:
+    """Return until when `task` may still run although its node is down, or None.
+
+    A node that has fallen silent may only be cut off, so it gets the usual grace. A service that
+    asks for stop-first also gets its own `loss_grace`, and the time for an announced shutdown.
+    """
+    node = context.node(task.node_id)
+    if node is None or (since := node.status.down_since) is None or not node_is_down(node):
+        return None
+    if not task.status.state.on_node:
+        return None
+    config = context.service.spec.update_config
+    is_exclusive = config is not None and config.order == "stop-first"
+    if is_exclusive and is_stopping(node):
+        return unexpired_deadline(context.now, since, defaults.stop_grace(task.spec) + STOP_MARGIN)
+    eviction = eviction_time(context, node)
+    if eviction is None or node.status.awaited_until is None:
+        return None
+    if is_exclusive and node.spec.availability is not Availability.DRAIN:
+        return eviction
+    return unexpired_deadline(context.now, since, min(eviction, node.status.awaited_until) - since)
 
 
 def default_log_driver(cluster: Cluster | None) -> LogDriver | None:
@@ -347,9 +387,7 @@ def fill_slot(
     context = context.for_replacement(
         next((task for task in reversed(tasks) if not has_exited(task)), None)
     )
-    waits = slot is not None and any(
-        not has_stopped(task, context.node(task.node_id)) for task in slot.tasks
-    )
+    waits = slot is not None and any(not has_stopped(context, task) for task in slot.tasks)
     add_task(
         context, task_plan, key, TaskState.READY if waits else target_task_state(context.service)
     )

@@ -8,24 +8,28 @@ import datetime as dt
 import itertools
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from common.model import proxy_network
 from common.model.task import Task, TaskState
 from manager.orchestrator import job_time_limit
 from manager.orchestrator.reconcile_state import (
+    STOP_MARGIN,
     ServiceContext,
     Slot,
     SlotKey,
     TaskPlan,
     add_task,
-    eviction_time,
     fill_slot,
     has_completed,
     has_exited,
     has_stopped,
+    is_on_down_node,
     is_unassigned,
     must_evict,
     node_is_down,
     node_is_drained,
+    presumed_stop_time,
     should_run,
     target_task_state,
     unexpired_deadline,
@@ -36,8 +40,6 @@ from manager.specs.outdated_tasks import is_task_outdated
 # Maximum time for which a new task waits until the old one has stopped. The time is longer if the
 # service has a longer stop grace period.
 STOP_LIMIT = dt.timedelta(seconds=60)
-# Added to the stop grace period, because a task first leaves the load balancers, and then stops.
-STOP_MARGIN = dt.timedelta(seconds=15)
 
 
 def reconcile_restarts(
@@ -163,10 +165,21 @@ def start_delayed_tasks(context: ServiceContext, task_plan: TaskPlan, *, start_f
             if task.stops_first and task is not slot.active[0]:
                 continue
             due = _due(context, task_plan, slot, task)
-            if due is None:
-                task_plan.set_desired_state(task, target_task_state(context.service))
-            else:
+            target = target_task_state(context.service)
+            if due is not None:
                 task_plan.schedule_wakeup(due)
+            elif follows_lost_task(context, slot, task):
+                # The time that an update gives the task to start begins only now.
+                task_plan.put(replace(task, desired_state=target, start_after=context.now))
+            else:
+                task_plan.set_desired_state(task, target)
+
+
+def follows_lost_task(context: ServiceContext, slot: Slot, task: Task) -> bool:
+    """Whether `task` has yet to be started in the place of a task whose node is down."""
+    if task.desired_state is not TaskState.READY or len(slot.active) > 1:
+        return False
+    return any(is_on_down_node(context, old) for old in _leftovers(slot))
 
 
 def stop_timeout(task: Task) -> dt.timedelta:
@@ -223,7 +236,7 @@ def _retry(context: ServiceContext, task_plan: TaskPlan, slot: Slot, task: Task)
     delay = _delay(context, task)
     # During an update, the old task may still serve. It must not stop before the new one is tried.
     others = [*_leftovers(slot), *(other for other in slot.active if other.id != task.id)]
-    waits = delay or any(not has_stopped(t, context.node(t.node_id)) for t in others)
+    waits = delay or any(not has_stopped(context, t) for t in others)
     add_task(
         context,
         task_plan,
@@ -265,14 +278,9 @@ def _due(
 def _stop_deadline(context: ServiceContext, old: Task, since: dt.datetime) -> dt.datetime | None:
     """Return the deadline for the shutdown requested at `since`, or None if the wait is over."""
     node = context.node(old.node_id)
-    if node is None or is_unassigned(old) or old.status.state.has_ended:
+    if node is None or has_stopped(context, old):
         return None
-    if not node_is_down(node):
-        # A disconnected node gets the stop request only when it reconnects.
-        return unexpired_deadline(context.now, max(since, node.updated_at), stop_timeout(old))
-    if node.status.down_since is None or node.status.down_since <= since:
-        return None
-    # The node went down after the stop request. It may only be partitioned, so apply `loss_grace`.
-    grace_end = eviction_time(context, node)
-    limit = unexpired_deadline(context.now, since, stop_timeout(old))
-    return min(grace_end, limit) if grace_end and limit else None
+    if node_is_down(node):
+        return presumed_stop_time(context, old)
+    # A disconnected node gets the stop request only when it reconnects.
+    return unexpired_deadline(context.now, max(since, node.updated_at), stop_timeout(old))

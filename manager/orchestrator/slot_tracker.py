@@ -16,7 +16,7 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.control.chunked_iteration import STEP, by_age, for_each_in_chunks
-from manager.orchestrator import restart, update
+from manager.orchestrator import node_waits, restart, update
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
@@ -193,6 +193,9 @@ class SlotTracker:
             tasks = _tasks(view, context, key)
             if tasks and update.needs_replacement(context, tasks):
                 found.append(key)
+                # This slot may have to wait for its node, which must not hold up the others.
+                if node_waits.may_run_on_down_node(context, Slot(key, tuple(tasks))):
+                    most += 1
             else:
                 done.append(key)
         for key in done:

@@ -78,7 +78,7 @@ def placement_wait(context: ServiceContext, task_plan: TaskPlan, busy: Iterable[
 def _gets_room_of_predecessor(context: ServiceContext, slot: Slot, task: Task) -> bool:
     """Whether `task` lacks room that an old task is giving up, as in any stop-first update."""
     return task.status.reason is Reason.NO_ROOM and any(
-        not has_stopped(old, context.node(old.node_id))
+        not has_stopped(context, old)
         or unexpired_deadline(context.now, old.updated_at, REASON_AFTER)
         for old in slot.tasks
         if old.node_id and not should_run(old)
@@ -151,7 +151,7 @@ def _lacks_room(task: Task) -> bool:
 
 def _is_changing(context: ServiceContext, task: Task) -> bool:
     if not should_run(task):
-        return not has_stopped(task, context.node(task.node_id))
+        return not has_stopped(context, task)
     is_on_its_way = task.stops_first or not is_unassigned(task)
     return is_on_its_way and task.status.state < TaskState.RUNNING and not _is_old(context, task)
 

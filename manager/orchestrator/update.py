@@ -43,7 +43,7 @@ from common.reason_codes import (
     Cause,
     Reason,
 )
-from manager.orchestrator import group_turns, restart, task_watch, tight_updates
+from manager.orchestrator import group_turns, node_waits, restart, task_watch, tight_updates
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
@@ -55,6 +55,7 @@ from manager.orchestrator.reconcile_state import (
     is_unassigned,
     node_is_down,
     node_is_drained,
+    presumed_stop_time,
     should_run,
     unexpired_deadline,
 )
@@ -234,7 +235,7 @@ def advance(
     service = context.service
     if is_paused(service):
         _take_back_unstarted(context, task_plan)
-    _close_surplus(context, task_plan)
+    held = _close_surplus(context, task_plan)
     if is_paused(service):
         _stop_held_back(context, task_plan)
         return service
@@ -257,8 +258,8 @@ def advance(
     waits = context.update_waits_for if waiting else NO_CAUSE
     unplaced = tight_updates.placement_wait(context, task_plan, busy)
     if not waits:
-        group_wait = _replace_next(context, task_plan, waiting, free)
-        waits = unplaced or (NO_CAUSE if busy else group_wait)
+        obstacle = _replace_next(context, task_plan, waiting, free)
+        waits = held or unplaced or (_predecessor_wait(context, busy) if busy else obstacle)
     service = _with_wait_reason(service, waits)
     if waiting or busy or task_plan.is_partial or any(_needs_update(context, s) for s in unheard):
         return service
@@ -268,17 +269,34 @@ def advance(
 def _replace_next(
     context: ServiceContext, task_plan: TaskPlan, waiting: list[Slot], free: int
 ) -> Cause:
-    """Begin to replace `free` of the slots `waiting`. Return why their group holds one back."""
+    """Begin to replace `free` of the slots `waiting`. Return why one of them has to wait."""
     held = NO_CAUSE
     for slot in sorted(waiting, key=lambda slot: _runs(context, slot)):
         if free <= 0 and not group_turns.is_urgent(context, task_plan, slot):
             continue
-        if obstacle := group_turns.update_obstacle(context, task_plan, slot):
+        start_first = is_start_first(context.service)
+        obstacle = group_turns.update_obstacle(context, task_plan, slot)
+        if not (obstacle or start_first):
+            obstacle = _node_obstacle(context, task_plan, slot)
+        if obstacle:
             held = held or obstacle
             continue
-        _replace(context, task_plan, slot, start_first=is_start_first(context.service))
+        _replace(context, task_plan, slot, start_first=start_first)
         free -= 1
     return held
+
+
+def _node_obstacle(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> Cause:
+    return node_waits.update_obstacle(context, task_plan, slot, parallelism(context.service))
+
+
+def _predecessor_wait(context: ServiceContext, busy: Iterable[Slot]) -> Cause:
+    """Return why a new task waits for an old one whose node went down during its stop."""
+    stopping = (task for slot in busy for task in slot.tasks if not should_run(task))
+    lost = next((task for task in stopping if presumed_stop_time(context, task)), None)
+    if lost is None or is_start_first(context.service):
+        return NO_CAUSE
+    return node_waits.down_node_cause(context, lost)
 
 
 def _is_unheard(context: ServiceContext, key: SlotKey) -> bool:
@@ -287,8 +305,8 @@ def _is_unheard(context: ServiceContext, key: SlotKey) -> bool:
     return node is not None and node.status.state is NodeState.UNKNOWN
 
 
-def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> None:
-    """Stop tasks in slots that have more than one task.
+def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> Cause:
+    """Stop tasks in slots that have more than one task. Return why a stop waits for a node.
 
     With start-first, the old task is stopped when the new one runs. Otherwise, the old task is
     stopped when a node has prepared the new one, or when no node is found for the new one. If a
@@ -297,6 +315,7 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> None:
     """
     stop_first = not is_start_first(context.service)
     gaps = _Gaps(context, task_plan)
+    held = NO_CAUSE
     for slot in task_plan.slots().values():
         if len(slot.active) < 2 or not (clean := _clean(context, slot)):
             continue
@@ -310,9 +329,15 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> None:
         is_gap = best.status.state is not TaskState.RUNNING
         if is_gap and group_turns.stop_obstacle(context, task_plan, surplus):
             surplus = clean  # the update begins again when the group can spare the member
+        elif is_gap and replaces and (obstacle := _node_obstacle(context, task_plan, slot)):
+            held = held or obstacle
+            # A loss grace may outlast the time that the new task has for its start.
+            begins_again = stop_first and obstacle.reason is Reason.NODE_DOWN
+            surplus = [task for task in clean if begins_again or task is not best]
         for task in surplus:
             task_plan.set_desired_state(task, TaskState.SHUTDOWN)
         gaps.record(task_plan.slots()[slot.key])
+    return held
 
 
 def _take_back_unstarted(context: ServiceContext, task_plan: TaskPlan) -> None:
@@ -552,6 +577,7 @@ def _is_overdue(context: ServiceContext, slot: Slot, task: Task) -> bool:
         and not _may_finish_setup(context.service, task)
         and _is_awaited(context, slot, task)
         and _overdue_at(task, _started(context.service)) <= context.now
+        and not restart.follows_lost_task(context, slot, task)
     )
 
 

@@ -2,7 +2,7 @@
 
 import enum
 
-from common.reason_codes import DEPENDENCIES, Reason
+from common.reason_codes import DEPENDENCIES, NODE_WAITS, Reason
 
 ATTEMPTS = 3  # a slot must fail at least this often
 LONG_ATTEMPTS = 2  # the same if its tasks run for a while first
@@ -17,6 +17,7 @@ CRASHING_MAX_S = 60.0
 # spec, so its period counts if it is longer.
 BLOCKED_S = 20.0
 _TAKE_THEIR_TIME = (
+    *NODE_WAITS,
     Reason.BACKUP_HOOK,
     Reason.GROUP_TURN,
     Reason.VOLUME_MOVING,

@@ -8,7 +8,7 @@ from common.errors import ShoalError, Unavailable
 from node.membership.cluster_membership import ClusterMembership
 from node.membership.credentials.identity import IdentityFiles
 from node.membership.local_state import AwaitingUnlock
-from node.membership.notify_managers import announce_leaving, notify_any_manager
+from node.membership.notify_managers import announce_leaving, announce_stopped, notify_any_manager
 from node.membership.swarm_lifecycle import WELCOME_S, Swarm
 
 log = logging.getLogger(__name__)
@@ -31,18 +31,23 @@ async def leave_cluster(swarm: Swarm, force: bool) -> None:
             # or the node was just promoted. Any manager forwards the request to the leader.
             await notify_any_manager(member, "/raft/leave")
         await swarm.close()
-        if member is not None:
-            await announce_leaving(member, for_good=True)
-            if member.follower.original:
-                await member.follower.notify_clone_gone()
+        is_announced = member is not None and await announce_leaving(member)
+        if member is not None and member.follower.original:
+            await member.follower.notify_clone_gone()
+
+        async def finish() -> None:
+            if member is not None and is_announced:
+                await announce_stopped(member, for_good=True)
+            await swarm.end_membership()
+
         # The membership's files are deleted last. If the daemon is killed before, the node is
         # still in the cluster, and the user can repeat the command.
         try:
             await swarm.forget()
         except Exception:  # not a cancellation, after which tasks may still run
-            await swarm.end_membership()
+            await finish()
             raise
-        await swarm.end_membership()
+        await finish()
         log.info("left the cluster")
 
 

@@ -19,21 +19,29 @@ NOTIFY_TIMEOUT_S = 5.0
 CONNECT_S = 1.0
 
 
-async def announce_leaving(member: ClusterMembership, *, for_good: bool = False) -> None:
-    """Tell the managers that this node leaves or shuts down, so that they replace its tasks."""
+async def announce_leaving(member: ClusterMembership) -> bool:
+    """Tell the managers that this node will stop its containers. Return whether one has heard it.
+
+    They replace its tasks, but those that must not run twice only after `announce_stopped`.
+    """
     # The answer waits for other nodes.
-    await notify_any_manager(member, "/node/leave", LeaveRequest(for_good=for_good), limit_s=CALL_S)
+    return await notify_any_manager(member, "/node/leave", LeaveRequest(is_stopping=True), CALL_S)
+
+
+async def announce_stopped(member: ClusterMembership, *, for_good: bool = False) -> None:
+    """Tell the managers that this node's containers have ended."""
+    await notify_any_manager(member, "/node/leave", LeaveRequest(for_good=for_good), CALL_S)
 
 
 async def notify_any_manager(
     member: ClusterMembership, path: str, body: object = None, limit_s: float = NOTIFY_TIMEOUT_S
-) -> None:
+) -> bool:
     """Send a POST request to `path` on one manager after another, until one accepts it.
 
-    If none does, this is only logged.
+    Return False if none does.
     """
     if member.is_clone:
-        return  # the managers would apply it to the original
+        return False  # the managers would apply it to the original
     client = member.trust.new_rpc_client()
     try:
         async with asyncio.timeout(limit_s):
@@ -45,7 +53,7 @@ async def notify_any_manager(
                 # Forbidden: another machine may have the address of this manager now
                 with contextlib.suppress(Unavailable, Forbidden):
                     await client.call(address, "POST", path, body)
-                    return
+                    return True
     except (ShoalError, TimeoutError) as error:
         log.info(
             "could not tell the managers that this node stops",
@@ -53,3 +61,4 @@ async def notify_any_manager(
         )
     finally:
         await client.close()
+    return False

@@ -62,7 +62,7 @@ from node.membership.local_state import (
     Joining,
     LocalNodeState,
 )
-from node.membership.notify_managers import announce_leaving, notify_any_manager
+from node.membership.notify_managers import announce_leaving, announce_stopped, notify_any_manager
 
 log = logging.getLogger(__name__)
 
@@ -217,17 +217,24 @@ class Swarm(LocalNodeState):
             )
         self.run(member)
 
-    async def on_host_shutdown(self) -> None:
+    async def on_host_shutdown(self) -> bool:
         """Tell the managers that the node's tasks stop, and end the membership's asyncio tasks.
 
         A manager stays until then. Otherwise, the other nodes would learn it only after an election
         and in new sessions, and would still send requests to the containers when these stop.
+        Return whether they have heard it, and wait for `on_containers_stopped`.
         """
         await self._stop_retrying()
+        is_announced = False
         if self.member is not None:
             await self.member.stop_agent()
-            await announce_leaving(self.member)
+            is_announced = await announce_leaving(self.member)
         await self.close()
+        return is_announced
+
+    async def on_containers_stopped(self) -> None:
+        if self.member is not None:
+            await announce_stopped(self.member)
 
     async def on_daemon_stop(self) -> None:
         """End the membership's asyncio tasks, and tell the managers that the daemon has stopped.

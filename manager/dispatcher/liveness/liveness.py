@@ -68,6 +68,7 @@ class Liveness:
         # Node id -> time of the node's last message. Before the first message, this is the time at
         # which the leader began to wait for the node.
         self._heard: dict[str, float] = {}
+        self._awaited: set[str] = set()  # nodes without a message since an election or a restart
         self._starting = StartingNodes()
         self._limit = NodeLossLimit()
         self._deadlines: dict[str, float] = {}
@@ -86,6 +87,7 @@ class Liveness:
         """
         self._heard[node_id] = now
         self._expected.add(node_id)
+        self._awaited.add(node_id)
         if starting:
             self._starting.expect(node_id, now)
         self._set(node_id, self._starting.deadline(node_id) or now + self.grace_s)
@@ -93,6 +95,7 @@ class Liveness:
     def mark_alive(self, node_id: str, now: float) -> None:
         """Record a message from the node."""
         self._expected.discard(node_id)
+        self._awaited.discard(node_id)
         self._starting.on_connected(node_id, now)
         self._heard[node_id] = now
         self._set(node_id, now + self.grace_s)
@@ -124,6 +127,7 @@ class Liveness:
         if node_id in self._deadlines:
             self._expected.discard(node_id)
             self._starting.forget(node_id)
+            self._awaited.add(node_id)
             self._heard[node_id] = until - self.grace_s
             self._set(node_id, until)
 
@@ -131,6 +135,7 @@ class Liveness:
         """Forget a node that was removed from the cluster or has left."""
         self._expected.discard(node_id)
         self._starting.forget(node_id)
+        self._awaited.discard(node_id)
         self._deadlines.pop(node_id, None)
         self._heard.pop(node_id, None)
 
@@ -194,6 +199,11 @@ class Liveness:
             if deadline is not None:
                 heapq.heappush(self._heap, (deadline, node_id))
         return None
+
+    def silent_nodes(self, now: float) -> list[str]:
+        """Return the nodes that are not lost yet, but would not act on an assignment now."""
+        since = now - SILENT_BEATS * self.period_s
+        return [id for id, at in self._heard.items() if at <= since or id in self._awaited]
 
     def live_nodes(self) -> list[str]:
         """Return all nodes that are not lost, whether they are connected or not."""

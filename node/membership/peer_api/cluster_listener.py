@@ -129,10 +129,7 @@ class ClusterListener:
         abandon = lead(object, lambda manager, node, _: manager.authority.abort_join(node))
         admit = lead(RaftJoin, lambda manager, node, asked: manager.add_raft_member(node, asked))
         demote = lead(object, lambda manager, node, _: manager.demote_leaving_manager(node))
-        leave = lead(
-            LeaveRequest,
-            lambda manager, node, how: manager.mark_node_down(node, for_good=how.for_good),
-        )
+        leave = lead(LeaveRequest, lambda manager, node, how: manager.mark_node_down(node, how))
         pause = lead(object, lambda manager, node, _: manager.extend_node_grace(node))
         return [
             Route("GET", layer_transfer.PATH, AllowedCallers.NODE, ServedBy.NODE, self._layer),

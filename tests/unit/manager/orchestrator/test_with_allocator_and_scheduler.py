@@ -1,6 +1,7 @@
 """Tests the orchestrators together with the real allocator and scheduler."""
 
 import asyncio
+import datetime as dt
 import random
 from typing import Any
 
@@ -23,6 +24,7 @@ from common.model.task import (
     TaskState,
 )
 from manager.api.networks import Networks
+from manager.dispatcher.node_status import set_down
 from manager.store.view import View
 from tests.support import build
 from tests.support.fakes.fake_agents import image_of, running, until
@@ -321,8 +323,10 @@ async def test_stop_first_keeps_the_old_task_while_a_new_leader_waits_for_nodes(
     ("change", "grace", "wait_s"),
     [
         ("down", "", 0),
-        ("down", "20s", 20),
-        ("down", "10m", 45),  # the rest of the stop limit
+        ("silent", "", 10),
+        ("silent", "20s", 20),
+        ("silent", "15m", 900),  # longer than a new task may usually take
+        ("silent and drained", "15m", 10),
         ("removed", "10m", 0),
         ("labelled", "", 60),
     ],
@@ -334,7 +338,7 @@ async def test_stop_first_waits_for_the_old_task_only_until_its_node_is_lost(
         await full_world.node(id, availability=Availability.PAUSE)
     web = await full_world.create(
         replicas=replicas,
-        update=UpdateConfig(parallelism=replicas),
+        update=UpdateConfig(parallelism=replicas, order="stop-first"),
         labels={LOSS_GRACE: grace} if grace else {},
     )
     await full_world.all_running(web, replicas)
@@ -347,6 +351,11 @@ async def test_stop_first_waits_for_the_old_task_only_until_its_node_is_lost(
 
     if change == "down":
         await full_world.node("n1", state=NodeState.DOWN)
+    elif change.startswith("silent"):
+        usual = dt.timedelta(seconds=10)
+        await full_world.store.update(lambda tx: set_down(tx, ["n1"], tx.now, grace=usual))
+        if change.endswith("drained"):
+            await full_world.node("n1", availability=Availability.DRAIN)
     elif change == "removed":
         await full_world.store.update(lambda tx: tx.delete(Node, "n1"))
     else:
@@ -355,6 +364,7 @@ async def test_stop_first_waits_for_the_old_task_only_until_its_node_is_lost(
     assert "web:2" not in full_world.images(web)
     await asyncio.sleep(3)
     assert full_world.images(web) == ["web:2"] * replicas
+    assert full_world.services.get(web.id).update_status.state != "paused"
 
 
 async def test_a_paused_update_stops_no_old_task_to_make_room(full_world: World) -> None:

@@ -1,0 +1,58 @@
+"""No operation makes a fault worse. `make outage-finder CASE='…'` shows the course of a case."""
+
+import pytest
+
+from common.reason_codes import NO_CAUSE
+from manager.orchestrator import node_waits, orchestrator, reconcile_state
+from tests.support.finders.outage_finder.case import draw_case, parse_case
+from tests.support.finders.outage_finder.judge import findings
+from tests.support.finders.outage_finder.play import play
+
+TWO_ELECTIONS = "single none m1 loss:m1@0 blip:m2@2"
+OTHER_NODE_HANGS = "stop-first update m3 stall:m2@-5"
+REBOOT = "shared none m3 reboot:m1@0"
+NO_SPARE_NODE = "one-per-node update m1 cut:m3@-15"
+
+
+@pytest.mark.parametrize(
+    ("line", "outage_s"),
+    [
+        pytest.param(TWO_ELECTIONS, 22, id="a second election"),
+        pytest.param("stop-first drain m3 hang:m1@-5", 3, id="the drained node hangs"),
+        pytest.param(OTHER_NODE_HANGS, 4, id="another node hangs"),
+        pytest.param("volume restart m3 restart:m2@-1", 4, id="another daemon restarts"),
+        pytest.param("slow-pair update m3 loss:m1@23", 0, id="the updated replica is lost"),
+        pytest.param(REBOOT, 11, id="a slow stop in a reboot"),
+        pytest.param("shared-grace variable m3 cut:m1@-8", 51, id="within the loss grace"),
+        pytest.param("shared variable m3 hiccup:m1@-4", 19, id="within the usual grace"),
+        pytest.param(NO_SPARE_NODE, 0, id="start-first without a spare node"),
+    ],
+)
+def test_the_outage_is_short_and_the_operation_ends(line, outage_s):
+    outcome = play(parse_case(line))
+    assert outcome.outage_s <= outage_s
+    assert outcome.has_settled
+    assert not outcome.ends_in_outage
+    assert not outcome.missed_wake_ups
+    if line.startswith(("shared", "volume")):
+        assert not outcome.two_writers_s
+
+
+@pytest.mark.parametrize(
+    ("line", "module", "name", "bug", "kind"),
+    [
+        (OTHER_NODE_HANGS, node_waits, "update_obstacle", NO_CAUSE, "late"),
+        (REBOOT, reconcile_state, "is_stopping", False, "two writers"),
+        (NO_SPARE_NODE, orchestrator, "_lets_old_stop", False, "missed wake-up"),
+    ],
+)
+def test_the_finder_notices_a_planted_bug(line, module, name, bug, kind, monkeypatch, request):
+    play.cache_clear()
+    request.addfinalizer(play.cache_clear)
+    monkeypatch.setattr(module, name, lambda *_, **__: bug)
+    assert any(text.startswith(kind) for text in findings(parse_case(line)))
+
+
+def test_a_case_is_read_back_from_its_line():
+    for case in map(draw_case, range(200)):
+        assert parse_case(str(case)) == case
