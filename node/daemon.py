@@ -79,7 +79,7 @@ log = logging.getLogger(__name__)
 GOODBYE_S = 1.0  # when the daemon stops, it waits this long for open responses
 # When the daemon also stops its containers, it asks systemd for the time that they may take, plus
 # this many seconds.
-LEAVE_S = 40.0
+LEAVE_S = 45.0
 
 
 class Daemon:

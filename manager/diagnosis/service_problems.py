@@ -131,6 +131,7 @@ def _of_service(
         text = f"{format_count(len(failing), 'task')} unhealthy"
         advice = explain_failing_check(service, failing[0])
         yield advice.to_problem(service, text, failing[0].status.timestamp)
+    yield from update_advice.node_wait_problems(service)
     group = group_majority.read_state(view, service)
     if group is not None:
         yield from _lost_majority(group, service)

@@ -10,7 +10,7 @@ from common.model.remedy import Words, command
 from common.model.service import Service
 from common.model.task import Task
 from common.protocol.problem import Problem
-from common.reason_codes import GROUP_WAITS, Reason
+from common.reason_codes import GROUP_WAITS, NODE_WAITS, Reason
 from manager.diagnosis import failure_advice, task_advice, ways_back
 from manager.diagnosis.advice import Advice, service_update_command
 from manager.diagnosis.placement_analyzer import PlacementAnalyzer
@@ -77,6 +77,15 @@ def explain_stuck_update(
     if found.passes:
         return None
     return Advice(found.reasons, (*found.ways, *ways_back.of_update(survey.view, service)))
+
+
+def node_wait_problems(service: Service) -> Iterator[Problem]:
+    """Yield a warning for an update that waits for a node."""
+    status = service.update_status
+    if status is not None and is_in_progress(service) and status.reason in NODE_WAITS:
+        text = "its update waits for a node"
+        remedy = "wait: the update goes on by itself"
+        yield Problem.for_service(service, text, remedy, (status.message,), "warning")
 
 
 def group_wait_problems(view: View, service: Service, tasks: Sequence[Task]) -> Iterator[Problem]:

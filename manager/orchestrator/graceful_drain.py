@@ -21,6 +21,7 @@ from manager.orchestrator.reconcile_state import (
     Slot,
     TaskPlan,
     eviction_time,
+    has_writable_mount,
     is_unassigned,
     node_is_down,
     node_is_drained,
@@ -129,9 +130,7 @@ def _may_run_twice(view: View, service: Service) -> bool:
             local_volumes.has_only_image_volumes(service)
             or not sharing.shared_during_update(view, service)
         )
-    container = spec.task_template.container_spec
-    mounts = container.mounts if container is not None else ()
-    if any(mount.source and not mount.read_only for mount in mounts):
+    if has_writable_mount(spec.task_template):
         return False
     return defaults.service_restart_rules(spec).condition != "none" or must_keep_running(service)
 

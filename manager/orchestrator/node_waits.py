@@ -9,6 +9,7 @@ stop, rather than after it.
 import datetime as dt
 
 from common.model.extension_labels import LOSS_GRACE
+from common.model.node import Availability
 from common.model.task import Task, TaskState
 from common.reason_codes import NO_CAUSE, Cause, Reason
 from manager.orchestrator.reconcile_state import (
@@ -20,19 +21,21 @@ from manager.orchestrator.reconcile_state import (
     node_is_down,
     presumed_stop_time,
 )
-from manager.queries.nodes import hostname_or_id
-from manager.specs import defaults
+from manager.queries.nodes import hostname_or_id, unmet_constraints
 
 # Heartbeats are not stored, so no event says that a silent node is back.
 _RECHECK = dt.timedelta(seconds=0.25)
 
 
 def update_obstacle(
-    context: ServiceContext, task_plan: TaskPlan, slot: Slot, parallelism: int
+    context: ServiceContext, task_plan: TaskPlan, slot: Slot, *, keeps_a_replica: bool
 ) -> Cause:
-    """Return why an update must not stop the old task of `slot` first, or NO_CAUSE."""
+    """Return why an update must not stop the old task of `slot` first, or NO_CAUSE.
+
+    With `keeps_a_replica`, the last one that serves waits for those whose nodes are down.
+    """
     for task in slot.tasks:
-        if until := presumed_stop_time(context, task):
+        if until := presumed_stop_time(context, slot, task):
             task_plan.schedule_wakeup(until)
             return down_node_cause(context, task)
     if not any(_is_running(context, task) for task in slot.active):
@@ -41,28 +44,37 @@ def update_obstacle(
         if is_on_down_node(context, successor):
             return down_node_cause(context, successor)
     silent = [node_id for node_id in context.silent_nodes() if _is_involved(context, slot, node_id)]
-    keeps_replicas = 0 < parallelism < defaults.replicas(context.service.spec)
-    if not (silent or keeps_replicas) or has_other_replica(context, task_plan, slot):
+    if not (silent or keeps_a_replica) or _has_other_replica(context, task_plan, slot):
         return NO_CAUSE
-    if keeps_replicas and (lost := _lost_replica(context, task_plan)):
+    if keeps_a_replica and (lost := _lost_replica(context, task_plan)):
         return down_node_cause(context, lost)
     return _silent_node_cause(context, task_plan, silent[0]) if silent else NO_CAUSE
 
 
 def holds_up_drain(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bool:
-    """Whether the last replica has to stay on its drained node. Any node may get its successor."""
-    if not (context.silent_nodes() or presumed_stop_time(context, task)):
+    """Whether the last replica has to stay on its drained node."""
+    slot = task_plan.slots()[task.slot]
+    needs_silent_node = any(
+        _is_involved(context, slot, node_id) or _may_get_successor(context, node_id)
+        for node_id in context.silent_nodes()
+    )
+    if not (needs_silent_node or presumed_stop_time(context, slot, task)):
         return False
     task_plan.schedule_wakeup(context.now + _RECHECK)
     return True
 
 
-def may_run_on_down_node(context: ServiceContext, slot: Slot) -> bool:
-    """Whether a task of `slot` may still run on a node that is down."""
-    return any(presumed_stop_time(context, task) for task in slot.tasks)
+def find_lost_task(context: ServiceContext, slot: Slot) -> Task | None:
+    """Return a task of `slot` that may still run on a node that is down."""
+    return next((task for task in slot.tasks if presumed_stop_time(context, slot, task)), None)
 
 
-def has_other_replica(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> bool:
+def waits_out_loss_grace(context: ServiceContext, slot: Slot) -> bool:
+    """Whether `slot` may wait for so long that the update has to go on with the others."""
+    return LOSS_GRACE in context.service.spec.labels and find_lost_task(context, slot) is not None
+
+
+def _has_other_replica(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> bool:
     """Whether another slot is known to serve. Only large services have partial plans."""
     # An update stops the first slots first, so the search is short from the end.
     return task_plan.is_partial or any(
@@ -94,6 +106,8 @@ def _lost_replica(context: ServiceContext, task_plan: TaskPlan) -> Task | None:
     for slot in task_plan.slots().values():
         if len(slot.active) == 1 and eviction_time(context, context.node(slot.active[0].node_id)):
             return slot.active[0]
+        if lost := find_lost_task(context, slot):
+            return lost
     return None
 
 
@@ -106,6 +120,13 @@ def _is_involved(context: ServiceContext, slot: Slot, node_id: str) -> bool:
         or any(attachment.network_id in networks for attachment in task.networks_attachments)
         for task in slot.active
     )
+
+
+def _may_get_successor(context: ServiceContext, node_id: str) -> bool:
+    node = context.node(node_id)
+    if node is None or node.spec.availability is not Availability.ACTIVE:
+        return False
+    return not unmet_constraints(node, context.service.spec.task_template)
 
 
 def _is_running(context: ServiceContext, task: Task) -> bool:

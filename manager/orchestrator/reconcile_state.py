@@ -16,7 +16,7 @@ from common.model.extension_labels import LOSS_GRACE
 from common.model.node import Availability, Node, NodeState
 from common.model.proxy_network import is_proxy
 from common.model.service import Service
-from common.model.task import LogDriver, Task, TaskState, TaskStatus
+from common.model.task import LogDriver, Task, TaskSpec, TaskState, TaskStatus
 from common.reason_codes import NO_CAUSE, Cause, Reason
 from common.volumes import anonymous_volumes
 from manager.allocator.allocations import PENDING_MESSAGE, needs_no_allocation
@@ -279,11 +279,11 @@ def is_stopping(node: Node) -> bool:
     return node.status.reason_code == Reason.NODE_STOPPING and node_is_down(node)
 
 
-def has_stopped(context: ServiceContext, task: Task) -> bool:
+def has_stopped(context: ServiceContext, slot: Slot, task: Task) -> bool:
     """Whether `task` counts as stopped, so that its successor need not wait for it."""
     if not task.status.state.on_node:
         return True
-    return node_is_down(context.node(task.node_id)) and not presumed_stop_time(context, task)
+    return is_on_down_node(context, task) and not presumed_stop_time(context, slot, task)
 
 
 def is_on_down_node(context: ServiceContext, task: Task) -> bool:
@@ -291,20 +291,21 @@ def is_on_down_node(context: ServiceContext, task: Task) -> bool:
     return task.status.state.on_node and node_is_down(context.node(task.node_id))
 
 
-def presumed_stop_time(context: ServiceContext, task: Task) -> dt.datetime | None:
+def presumed_stop_time(context: ServiceContext, slot: Slot, task: Task) -> dt.datetime | None:
     """Return until when `task` may still run although its node is down, or None.
 
     A node that has fallen silent may only be cut off, so it gets the usual grace. A service that
-    asks for stop-first also gets its own `loss_grace`, and the time for an announced shutdown.
+    asks for stop-first also gets its own `loss_grace`. If it writes to a mount, it gets the time
+    for an announced shutdown, too, which lasts as long as the node's slowest container.
     """
     node = context.node(task.node_id)
     if node is None or (since := node.status.down_since) is None or not node_is_down(node):
         return None
-    if not task.status.state.on_node:
+    if not task.status.state.on_node or _has_run_elsewhere(context, slot, since):
         return None
     config = context.service.spec.update_config
     is_exclusive = config is not None and config.order == "stop-first"
-    if is_exclusive and is_stopping(node):
+    if is_exclusive and is_stopping(node) and has_writable_mount(task.spec):
         return unexpired_deadline(context.now, since, defaults.stop_grace(task.spec) + STOP_MARGIN)
     eviction = eviction_time(context, node)
     if eviction is None or node.status.awaited_until is None:
@@ -312,6 +313,24 @@ def presumed_stop_time(context: ServiceContext, task: Task) -> dt.datetime | Non
     if is_exclusive and node.spec.availability is not Availability.DRAIN:
         return eviction
     return unexpired_deadline(context.now, since, min(eviction, node.status.awaited_until) - since)
+
+
+def _has_run_elsewhere(context: ServiceContext, slot: Slot, since: dt.datetime) -> bool:
+    """Whether a task of `slot` has run on a working node. Then no wait can prevent two writers."""
+    for task in slot.tasks:
+        status = task.status
+        has_ended_since = (
+            status.ran_s or status.state is TaskState.FAILED
+        ) and status.timestamp > since
+        is_live = status.state in (TaskState.STARTING, TaskState.RUNNING)
+        if (is_live or has_ended_since) and not node_is_down(context.node(task.node_id)):
+            return True
+    return False
+
+
+def has_writable_mount(spec: TaskSpec) -> bool:
+    mounts = spec.container_spec.mounts if spec.container_spec is not None else ()
+    return any(mount.source and not mount.read_only for mount in mounts)
 
 
 def default_log_driver(cluster: Cluster | None) -> LogDriver | None:
@@ -387,7 +406,7 @@ def fill_slot(
     context = context.for_replacement(
         next((task for task in reversed(tasks) if not has_exited(task)), None)
     )
-    waits = slot is not None and any(not has_stopped(context, task) for task in slot.tasks)
+    waits = slot is not None and any(not has_stopped(context, slot, task) for task in slot.tasks)
     add_task(
         context, task_plan, key, TaskState.READY if waits else target_task_state(context.service)
     )

@@ -236,7 +236,7 @@ def _retry(context: ServiceContext, task_plan: TaskPlan, slot: Slot, task: Task)
     delay = _delay(context, task)
     # During an update, the old task may still serve. It must not stop before the new one is tried.
     others = [*_leftovers(slot), *(other for other in slot.active if other.id != task.id)]
-    waits = delay or any(not has_stopped(context, t) for t in others)
+    waits = delay or any(not has_stopped(context, slot, t) for t in others)
     add_task(
         context,
         task_plan,
@@ -271,16 +271,18 @@ def _due(
     for old in _leftovers(slot):
         # The stop was requested either in this pass, or by the task's last update.
         since = context.now if old.id in task_plan.changed else old.updated_at
-        times.append(_stop_deadline(context, old, since))
+        times.append(_stop_deadline(context, slot, old, since))
     return max((time for time in times if time is not None), default=None)
 
 
-def _stop_deadline(context: ServiceContext, old: Task, since: dt.datetime) -> dt.datetime | None:
+def _stop_deadline(
+    context: ServiceContext, slot: Slot, old: Task, since: dt.datetime
+) -> dt.datetime | None:
     """Return the deadline for the shutdown requested at `since`, or None if the wait is over."""
     node = context.node(old.node_id)
-    if node is None or has_stopped(context, old):
+    if node is None or has_stopped(context, slot, old):
         return None
     if node_is_down(node):
-        return presumed_stop_time(context, old)
+        return presumed_stop_time(context, slot, old)
     # A disconnected node gets the stop request only when it reconnects.
     return unexpired_deadline(context.now, max(since, node.updated_at), stop_timeout(old))

@@ -15,6 +15,7 @@ from collections.abc import Generator, Iterable, Iterator
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
+from common.reason_codes import NODE_WAITS
 from manager.control.chunked_iteration import STEP, by_age, for_each_in_chunks
 from manager.orchestrator import node_waits, restart, update
 from manager.orchestrator.reconcile_state import (
@@ -128,6 +129,8 @@ class SlotTracker:
         if not update.is_in_progress(service):
             return True
         status = service.update_status
+        if status is not None and status.reason in NODE_WAITS:
+            return False  # only a full pass can tell that the wait is over
         rebalancing = status is not None and status.rebalancing
         return bool(self._waiting and update.parallelism(service) and not rebalancing)
 
@@ -194,7 +197,7 @@ class SlotTracker:
             if tasks and update.needs_replacement(context, tasks):
                 found.append(key)
                 # This slot may have to wait for its node, which must not hold up the others.
-                if node_waits.may_run_on_down_node(context, Slot(key, tuple(tasks))):
+                if node_waits.find_lost_task(context, Slot(key, tuple(tasks))):
                     most += 1
             else:
                 done.append(key)

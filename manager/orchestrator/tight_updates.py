@@ -53,7 +53,11 @@ def let_one_stop_first(context: ServiceContext, task_plan: TaskPlan) -> None:
         return
     if deadline := unexpired_deadline(context.now, task.status.timestamp, SHORT_FOR):
         task_plan.schedule_wakeup(deadline)
-    elif not any(_is_changing(context, other) for other in tasks):
+    elif not any(
+        _is_changing(context, slot, other)
+        for slot in task_plan.slots().values()
+        for other in slot.tasks
+    ):
         # A restart delay would only prolong the gap.
         marked = replace(task, desired_state=TaskState.READY, stops_first=True, start_after=None)
         task_plan.put(marked)
@@ -78,7 +82,7 @@ def placement_wait(context: ServiceContext, task_plan: TaskPlan, busy: Iterable[
 def _gets_room_of_predecessor(context: ServiceContext, slot: Slot, task: Task) -> bool:
     """Whether `task` lacks room that an old task is giving up, as in any stop-first update."""
     return task.status.reason is Reason.NO_ROOM and any(
-        not has_stopped(context, old)
+        not has_stopped(context, slot, old)
         or unexpired_deadline(context.now, old.updated_at, REASON_AFTER)
         for old in slot.tasks
         if old.node_id and not should_run(old)
@@ -149,9 +153,9 @@ def _lacks_room(task: Task) -> bool:
     )
 
 
-def _is_changing(context: ServiceContext, task: Task) -> bool:
+def _is_changing(context: ServiceContext, slot: Slot, task: Task) -> bool:
     if not should_run(task):
-        return not has_stopped(context, task)
+        return not has_stopped(context, slot, task)
     is_on_its_way = task.stops_first or not is_unassigned(task)
     return is_on_its_way and task.status.state < TaskState.RUNNING and not _is_old(context, task)
 

@@ -37,6 +37,7 @@ from common.model.service import Service, ServiceSpec, UpdateStatus
 from common.model.task import Task, TaskState
 from common.reason_codes import (
     NO_CAUSE,
+    NODE_WAITS,
     START_FAILED,
     STARTING_WITH_DATA,
     UPDATE_HELD,
@@ -55,7 +56,6 @@ from manager.orchestrator.reconcile_state import (
     is_unassigned,
     node_is_down,
     node_is_drained,
-    presumed_stop_time,
     should_run,
     unexpired_deadline,
 )
@@ -224,7 +224,7 @@ def is_updating_slot(context: ServiceContext, slot: Slot) -> bool:
 
 def waits_for_nodes(context: ServiceContext, slot: Slot) -> bool:
     """Whether the update waits for `slot`, whose tasks all have a node."""
-    has_nodes = not any(map(is_unassigned, slot.active))
+    has_nodes = not any(map(is_unassigned, slot.active)) and not _is_set_aside(context, slot)
     return has_nodes and _is_busy(context, TaskPlan(()), slot, _started(context.service))
 
 
@@ -253,14 +253,16 @@ def advance(
     slots += unheard
     busy = [slot for slot in slots if _is_busy(context, task_plan, slot, since)]
     rules = _rules(service)
-    taken = len(busy) + task_plan.busy_elsewhere
+    taken = sum(not _is_set_aside(context, slot) for slot in busy) + task_plan.busy_elsewhere
     free = len(waiting) if not rules.parallelism else max(rules.parallelism - taken, 0)
     waits = context.update_waits_for if waiting else NO_CAUSE
     unplaced = tight_updates.placement_wait(context, task_plan, busy)
     if not waits:
         obstacle = _replace_next(context, task_plan, waiting, free)
         waits = held or unplaced or (_predecessor_wait(context, busy) if busy else obstacle)
-    service = _with_wait_reason(service, waits)
+    # A new status brings a full pass, which might name another slot, and so on for ever.
+    if not (task_plan.is_partial and waits.reason in NODE_WAITS):
+        service = _with_wait_reason(service, waits)
     if waiting or busy or task_plan.is_partial or any(_needs_update(context, s) for s in unheard):
         return service
     return _finish(context, task_plan, slots, service)
@@ -287,13 +289,23 @@ def _replace_next(
 
 
 def _node_obstacle(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> Cause:
-    return node_waits.update_obstacle(context, task_plan, slot, parallelism(context.service))
+    service = context.service
+    is_rolling = 0 < parallelism(service) < defaults.replicas(service.spec)
+    # The last replica of a release that is being rolled back may be broken.
+    keeps_a_replica = is_rolling and not is_rolling_back(service)
+    return node_waits.update_obstacle(context, task_plan, slot, keeps_a_replica=keeps_a_replica)
+
+
+def _is_set_aside(context: ServiceContext, slot: Slot) -> bool:
+    """Whether the new task of `slot` cannot start within a loss grace, so it takes no turn."""
+    if not node_waits.waits_out_loss_grace(context, slot):
+        return False
+    return any(restart.follows_lost_task(context, slot, task) for task in slot.active)
 
 
 def _predecessor_wait(context: ServiceContext, busy: Iterable[Slot]) -> Cause:
-    """Return why a new task waits for an old one whose node went down during its stop."""
-    stopping = (task for slot in busy for task in slot.tasks if not should_run(task))
-    lost = next((task for task in stopping if presumed_stop_time(context, task)), None)
+    """Return why the update waits for a node that went down while its task was replaced."""
+    lost = next(filter(None, (node_waits.find_lost_task(context, slot) for slot in busy)), None)
     if lost is None or is_start_first(context.service):
         return NO_CAUSE
     return node_waits.down_node_cause(context, lost)
@@ -709,6 +721,8 @@ def _with_wait_reason(service: Service, waits: Cause) -> Service:
     """
     status = service.update_status or UpdateStatus()
     what = "rollback" if _state(service) == "rollback_started" else "update"
+    if waits.reason in NODE_WAITS and status.reason is Reason.TASK_FAILED:
+        return service  # nothing else stores why the update is being rolled back
     if waits:
         message = f"{what} {waits.text}"
     elif status.reason in (*UPDATE_HELD, Reason.TASK_UNPLACED):

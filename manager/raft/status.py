@@ -37,6 +37,12 @@ class RaftStatus(msgspec.Struct, frozen=True):
     def leader(self) -> Member | None:
         return next((member for member in self.members if member.id == self.leader_id), None)
 
+    def has_quorum_without(self, node_id: str) -> bool:
+        """Whether the leader would still hear from a majority if the node `node_id` were off."""
+        voters = [member.node_id for member in self.members if not member.learner]
+        left = [id for id in voters if id != node_id and not self.is_peer_unreachable(id)]
+        return 2 * len(left) > len(voters)
+
     def is_peer_unreachable(self, node_id: str) -> bool:
         """Whether the leader gets no messages from the member on the node `node_id`.
 

@@ -31,12 +31,13 @@ async def leave_cluster(swarm: Swarm, force: bool) -> None:
             # or the node was just promoted. Any manager forwards the request to the leader.
             await notify_any_manager(member, "/raft/leave")
         await swarm.close()
-        is_announced = member is not None and await announce_leaving(member)
-        if member is not None and member.follower.original:
-            await member.follower.notify_clone_gone()
+        if member is not None:
+            await announce_leaving(member)
+            if member.follower.original:
+                await member.follower.notify_clone_gone()
 
         async def finish() -> None:
-            if member is not None and is_announced:
+            if member is not None:
                 await announce_stopped(member, for_good=True)
             await swarm.end_membership()
 

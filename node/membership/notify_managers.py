@@ -30,7 +30,7 @@ async def announce_leaving(member: ClusterMembership) -> bool:
 
 async def announce_stopped(member: ClusterMembership, *, for_good: bool = False) -> None:
     """Tell the managers that this node's containers have ended."""
-    await notify_any_manager(member, "/node/leave", LeaveRequest(for_good=for_good), CALL_S)
+    await notify_any_manager(member, "/node/leave", LeaveRequest(for_good=for_good))
 
 
 async def notify_any_manager(

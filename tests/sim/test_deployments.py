@@ -547,7 +547,6 @@ async def test_a_node_that_is_away_holds_up_no_deployment(cluster, after_s, abse
     assert cluster.serving("agent") == ["agent:3"] * 3
 
 
-@pytest.mark.xfail(raises=TimeoutError, reason="the second slot's old task is never told to stop")
 async def test_start_first_makes_room_in_each_slot_if_tasks_stop_at_once(cluster):
     await cluster.add_workers("w1", "w2")
     await cluster.deploy(one_per_node(1, 2, "start-first"))

@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from common.model.node import Node
-from common.model.service import Service
 from common.reason_codes import Reason
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.registry import Program
@@ -15,6 +14,19 @@ CREATE = "service create --name web --update-order stop-first"
 
 def images(cluster):
     return [process.image for process in cluster.running("web")]
+
+
+def shared_mount(cluster):
+    return f"--label shoal.volumes=anywhere --mount type=bind,src={cluster.shared},dst=/data"
+
+
+async def create_on(cluster, name, options=""):
+    others = [machine.name for machine in cluster.machines if machine.name != name]
+    for other in others:
+        await cluster.shoal(f"node update --availability pause {other}")
+    await cluster.shoal(f"{CREATE} {options} web:1")
+    for other in others:
+        await cluster.shoal(f"node activate {other}")
 
 
 async def test_the_command_names_the_silent_node_and_succeeds_after_it():
@@ -45,7 +57,7 @@ async def test_a_loss_grace_holds_up_only_its_replica_until_it_is_overruled(way_
         await cluster.shoal("service update --detach --image web:2 web")
         await asyncio.sleep(30)
         assert images(cluster) == ["web:2"] * 2
-        assert "shoal node drain w1" in cluster.view().find(Service)[0].update_status.message
+        assert "shoal node drain w1" in (await cluster.shoal("why web")).output
         await cluster.shoal(way_out)
         await cluster.until(lambda: images(cluster) == ["web:2"] * 3, 3)
 
@@ -61,12 +73,98 @@ async def test_a_release_that_crashes_is_replaced_while_a_node_is_down():
 
 
 async def test_a_successor_starts_when_the_task_of_a_leaving_node_has_ended():
-    async with simulated_cluster(workers=2) as cluster:
+    async with simulated_cluster(workers=1) as cluster:
         cluster.registry.push("web:1", Program(stop_s=8))
-        await cluster.shoal(f"{CREATE} --constraint node.role==worker web:1")
+        await create_on(cluster, "w1", shared_mount(cluster))
         [old] = cluster.running()
         node_id = old.machine.node_id
         await cluster.shoal("swarm leave", on=old.machine.name)
         await cluster.until(cluster.running, 1)
         assert cluster.running()[0].started_s > old.ended_s
         assert cluster.view().get(Node, node_id).status.reason is Reason.NODE_LEFT
+
+
+async def test_a_successor_does_not_wait_for_a_manager_that_takes_the_quorum_with_it():
+    async with simulated_cluster(managers=2) as cluster:
+        await create_on(cluster, "m2", shared_mount(cluster))
+        await cluster["m2"].shut_down()
+        await cluster.until(cluster.running, 5)
+
+
+async def test_a_service_without_a_mount_does_not_wait_for_a_slow_shutdown():
+    async with simulated_cluster(workers=1) as cluster:
+        await create_on(cluster, "w1")
+        cluster.registry.push("db:1", Program(stop_s=9))
+        await cluster.shoal("service create --constraint node.role==worker db:1")
+        [old] = cluster.running("web")
+        await cluster["w1"].shut_down()
+        assert cluster.running("web")[0].started_s < old.ended_s + 1
+
+
+async def test_the_last_replica_is_rolled_back_while_a_node_is_down():
+    async with simulated_cluster(workers=1) as cluster:
+        await cluster.shoal(f"{CREATE} --replicas 2 --loss-grace 1h web:1")
+        await cluster.shoal("service update --image web:2 web")
+        cluster["w1"].power_off()
+        await asyncio.sleep(15)
+        await cluster.shoal("service rollback --detach web")
+        await cluster.until(lambda: images(cluster) == ["web:1"], 5)
+
+
+@pytest.mark.parametrize("ends_by", ["crash", "update"])
+@pytest.mark.parametrize("lost_task", ["never started", "drained", "replaced"])
+async def test_a_slot_that_runs_elsewhere_does_not_wait_for_its_lost_task(lost_task, ends_by):
+    async with simulated_cluster(workers=1) as cluster:
+        grace = "" if lost_task == "replaced" else "--loss-grace 1h"
+        await create_on(cluster, "m1" if lost_task == "never started" else "w1", grace)
+        cluster["w1"].power_off()
+        lines = {
+            "never started": [
+                "service update --detach --constraint-add node.role==worker web",
+                "service rollback --detach web",
+            ],
+            "drained": ["node drain w1", "node activate w1"],
+            "replaced": ["node ls", "service update --detach --loss-grace 1h web"],
+        }
+        for line in lines[lost_task]:
+            await cluster.shoal(line)
+            await asyncio.sleep(20)
+        [process] = cluster.running()
+        if ends_by == "crash":
+            process.exit(1)
+        else:
+            await cluster.shoal("service update --detach --force web")
+        await cluster.until(lambda: cluster.running() not in ([], [process]), 10)
+
+
+async def test_a_drain_does_not_wait_for_a_silent_node_that_could_not_take_the_task():
+    async with simulated_cluster(workers=2) as cluster:
+        await create_on(cluster, "w1", "--constraint node.hostname!=w2")
+        cluster["w2"].freeze_daemon()
+        await asyncio.sleep(3)
+        await cluster.shoal("node drain --wait --timeout 5s w1")
+
+
+async def test_other_replicas_are_updated_when_a_node_dies_during_a_stop():
+    async with simulated_cluster(workers=2) as cluster:
+        cluster.registry.push("web:1", Program(stop_s=8))
+        await create_on(cluster, "w1", "--loss-grace 1h")
+        await cluster.shoal("service scale web=3")
+        await cluster.shoal("node update --availability pause w1")
+        await cluster.shoal("service update --detach --image web:2 web")
+        await asyncio.sleep(3)
+        cluster["w1"].power_off()
+        await cluster.until(lambda: images(cluster) == ["web:2"] * 2, 40)
+
+
+async def test_a_large_update_goes_on_beside_a_lost_node_and_ends_after_its_grace():
+    async with simulated_cluster(workers=1) as cluster:
+        await cluster.shoal(
+            f"{CREATE} --replicas 50 --update-parallelism 10 --loss-grace 30s web:1"
+        )
+        cluster["w1"].power_off()
+        await asyncio.sleep(5)
+        await cluster.shoal("service update --detach --image web:2 web")
+        await cluster.until(lambda: images(cluster) == ["web:2"] * 25, 20)
+        assert await cluster.settle()
+        assert images(cluster) == ["web:2"] * 50

@@ -62,8 +62,12 @@ def _unavoidable_s(case: Case, outcome: Outcome) -> Iterator[float]:
 
 
 def _may_overlap(case: Case) -> bool:
-    """Whether a node runs its tasks unheard for longer than their loss grace."""
+    """Whether docs/operations/node-loss.md allows two processes in a slot."""
     shape = SHAPES[case.shape]
+    is_rebooted = any(fault.kind == "reboot" for fault in case.faults)
+    if is_rebooted and ("--mount" not in shape.options or play(case).no_quorum_s):
+        return not shape.is_pinned
+    # A node runs its tasks unheard for longer than their loss grace.
     is_overruled = case.operation.startswith("drain")
     if shape.is_pinned or (shape.loss_grace_s and not is_overruled):
         return False

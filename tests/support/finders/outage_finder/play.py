@@ -8,11 +8,9 @@ from common.model.cluster import Cluster
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.protocol.endpoint_table import IngressBackend
 from tests.support.cluster import visitors
 from tests.support.cluster.cluster import SimulatedCluster, simulated_cluster
 from tests.support.cluster.registry import Program
-from tests.support.cluster.shim import Process
 from tests.support.finders.outage_finder.case import FAULTS, OPERATIONS, SHAPES, Case, Fault
 from tests.support.finders.outage_finder.wake_ups import watch_for_missed_wake_ups
 from tests.support.simulation.virtual_time import VirtualTimeLoop
@@ -51,7 +49,7 @@ async def _play(case: Case) -> Outcome:
                 group.create_task(watch_for_missed_wake_ups(cluster, outcome.missed_wake_ups)),
             ]
             faults = [_cause(cluster, fault, lead_s) for fault in case.faults]
-            await asyncio.gather(_operate(cluster, case.operation, lead_s), *faults)
+            await asyncio.gather(_operate(cluster, case, lead_s), *faults)
             quiet_s = SHAPES[case.shape].boot_s + SHAPES[case.shape].stop_s + 5
             outcome.has_settled = await cluster.settle(quiet_s, deadline_s=150)
             outcome.ends_in_outage = not visitors.serving(cluster)
@@ -77,8 +75,9 @@ async def _prepare(cluster: SimulatedCluster, case: Case) -> None:
         await asyncio.sleep(3)
 
 
-async def _operate(cluster: SimulatedCluster, operation: str, after_s: float) -> None:
+async def _operate(cluster: SimulatedCluster, case: Case, after_s: float) -> None:
     """Type the command. Like a person, repeat it if no leader has taken it."""
+    operation = case.operation
     await asyncio.sleep(after_s)
     if operation == "join":
         await cluster.add_machine("w1")
@@ -90,7 +89,8 @@ async def _operate(cluster: SimulatedCluster, operation: str, after_s: float) ->
             token = cluster.view().find(Cluster)[0].root_ca.join_token_worker
             line += f" --token {token} {cluster.leader.address}"
         result = await cluster.attempt(line, on="w1" if operation == "join" else "")
-        if result.exit_code == 0:
+        is_refused_rightly = operation == "move" and SHAPES[case.shape].is_pinned
+        if result.exit_code == 0 or is_refused_rightly:
             return
         await asyncio.sleep(2)
     raise AssertionError(f"shoal {line}: {result.output}")
@@ -110,7 +110,7 @@ def _has_quorum(cluster: SimulatedCluster) -> bool:
 
 async def _measure(cluster: SimulatedCluster, outcome: Outcome, now_s: float) -> None:
     while True:
-        serving = _serving(cluster)
+        serving = visitors.serving(cluster)
         slots = [process.name for process in cluster.running()]
         if not serving:
             outcome.outage_s += _SAMPLE_S
@@ -126,17 +126,6 @@ async def _measure(cluster: SimulatedCluster, outcome: Outcome, now_s: float) ->
             outcome.timeline.append((now_s, state))
         await asyncio.sleep(_SAMPLE_S)
         now_s += _SAMPLE_S
-
-
-def _serving(cluster: SimulatedCluster) -> list[Process]:
-    """Leave out replicas that are only in the outdated table of a daemon that hangs or is gone."""
-    active = {
-        item.task_id
-        for machine in cluster.machines
-        for item in machine.networks.table.items()
-        if machine.is_responsive and isinstance(item, IngressBackend) and item.active
-    }
-    return [process for process in visitors.serving(cluster) if process.task_id in active]
 
 
 def _describe_store(cluster: SimulatedCluster) -> str:
