@@ -10,10 +10,19 @@ from typing import cast
 from common.config import DaemonConfig
 from common.ids import IdGenerator
 from manager.components import ManagerComponents
+from manager.dispatcher.dispatcher import Dispatcher
 from manager.raft.node import RaftNode
 from manager.raft.status import RaftStatus
 from manager.store.store import Store
 from tests.support.fakes.memory_proposer import LoopClock
+
+
+class _WithoutSessions(ManagerComponents):
+    def _create_dispatcher(self) -> Dispatcher:
+        """Scripted nodes send no heartbeats, which must not make them count as silent."""
+        dispatcher = super()._create_dispatcher()
+        dispatcher.silent_nodes = dict  # type: ignore[method-assign]
+        return dispatcher
 
 
 def manager_components(store: Store, rng: random.Random) -> ManagerComponents:
@@ -23,7 +32,7 @@ def manager_components(store: Store, rng: random.Random) -> ManagerComponents:
     """
     status = RaftStatus(role="leader", term=1, leader_id="", members=(), commit=0, applied=0)
     raft = SimpleNamespace(status=status, is_first_leader=False)
-    return ManagerComponents(
+    return _WithoutSessions(
         store=store,
         raft=cast(RaftNode, raft),
         clock=LoopClock(),
