@@ -22,7 +22,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-import aiohappyeyeballs
 import pytest
 from aiohttp import web_app
 from msgspec.structs import replace
@@ -174,7 +173,7 @@ def _replace_sockets(patch: Patch, loop: VirtualTimeLoop, cluster: "SimulatedClu
     for method in ("connect", "connect_ex", "sendto"):
         patch.setattr(socket.socket, method, _only_unix(getattr(socket.socket, method)))
     patch.setattr(socket, "getaddrinfo", network.getaddrinfo)
-    patch.setattr(aiohappyeyeballs, "start_connection", network.start_connection)
+    patch.setattr("aiohttp.connector.aiohappyeyeballs.start_connection", network.start_connection)
     patch.setattr(loop, "create_connection", cluster.network.create_connection)
     patch.setattr(loop, "create_server", create_server)
     patch.setattr(ClusterServer, "start_accepting", _accept_peers)
