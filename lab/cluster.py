@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from common.disk import atomic_files
-from lab import cgroups
+from lab import cgroups, leaks
 from lab.api import wait_until
 from lab.machine import Machine
 from lab.namespaces import LabError, check_tools
@@ -195,6 +195,8 @@ class Cluster:
         shutil.rmtree(self.directory, ignore_errors=True)
         if self.directory.exists():
             raise LabError(f"{self.directory} cannot be removed; is something mounted in it?")
+        # The kernel frees them in the background, once no mount namespace has the disk.
+        wait_until(lambda: not leaks.loop_devices(self.prefix), "the loop devices are detached", 30)
         self.machines = []
         self._found = None
 

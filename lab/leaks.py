@@ -41,7 +41,7 @@ def snapshot(prefix: str = "") -> Snapshot:
         links=frozenset(_names(Path("/sys/class/net"))),
         cgroups=frozenset(_cgroups(prefix)),
         tables=frozenset(_tables()),
-        loop_devices=frozenset(_loop_devices(prefix)),
+        loop_devices=frozenset(loop_devices(prefix)),
     )
 
 
@@ -111,7 +111,8 @@ def _cgroups(prefix: str) -> list[str]:
     ]
 
 
-def _loop_devices(prefix: str) -> list[str]:
+def loop_devices(prefix: str) -> list[str]:
+    """Return the files that back the loop devices of a lab."""
     files = []
     for path in Path("/sys/block").glob("loop*/loop/backing_file"):
         with contextlib.suppress(OSError):
