@@ -186,6 +186,9 @@ async def test_an_update_begins_with_the_replica_on_a_silent_node(world: World) 
     )
     await asyncio.sleep(5)
     assert world.seen(working) == {True}
+    assert not world.successor(silent), "the old task may still run"
+    await asyncio.sleep(6)
+    assert world.seen(working) == {True}
     assert world.successor(silent)
     may_start.set()
 
