@@ -75,7 +75,7 @@ class Reason(enum.StrEnum):
     # Updates
     GROUP_TURN = enum.auto()  # another member of its group is being replaced
     GROUP_MAJORITY = enum.auto()  # its group cannot spare another member
-    NODE_SILENT = enum.auto()  # the gap after a stop would last until a node answers
+    NODE_SILENT = enum.auto()  # the old task keeps running while a node misses heartbeats
     NODE_DOWN = enum.auto()  # a replica there may still run, or has yet to be replaced
     TASK_UNPLACED = enum.auto()
     TASK_FAILED = enum.auto()  # so the update is paused, or being rolled back

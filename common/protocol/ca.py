@@ -60,7 +60,7 @@ class LeaveRequest(msgspec.Struct, frozen=True, kw_only=True):
     """Says that a node leaves."""
 
     for_good: bool = False  # False if the machine only shuts down
-    is_stopping: bool = False  # True: its containers still run, and another request will follow
+    is_stopping: bool = False  # True before its containers stop; sent again as False afterwards
 
 
 class ReadIndex(msgspec.Struct, frozen=True, kw_only=True):

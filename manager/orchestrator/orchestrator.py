@@ -245,7 +245,7 @@ class Orchestrator:
             if task.service_id and (should_run(task) or not task.status.state.has_ended):
                 self._dirty[task.service_id] = None
         if self._nodes or self._came_back:
-            self._dirty |= self._updating  # a node without their tasks may be their spare room
+            self._dirty |= self._updating  # any node can change where their new tasks fit
             for mode in EVERYWHERE:
                 self._dirty |= {service.id: None for service in tx.find(Service, mode=mode)}
         for node_id, slight in self._nodes.items() if self._trackers else ():

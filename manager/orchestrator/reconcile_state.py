@@ -316,7 +316,7 @@ def presumed_stop_time(context: ServiceContext, slot: Slot, task: Task) -> dt.da
 
 
 def _has_run_elsewhere(context: ServiceContext, slot: Slot, since: dt.datetime) -> bool:
-    """Whether a task of `slot` has run on a working node. Then no wait can prevent two writers."""
+    """Whether a replacement has already started on another node, so waiting is pointless."""
     for task in slot.tasks:
         status = task.status
         has_ended_since = (

@@ -169,7 +169,7 @@ def start_delayed_tasks(context: ServiceContext, task_plan: TaskPlan, *, start_f
             if due is not None:
                 task_plan.schedule_wakeup(due)
             elif follows_lost_task(context, slot, task):
-                # The time that an update gives the task to start begins only now.
+                # The wait for the lost task does not count towards the start deadline.
                 task_plan.put(replace(task, desired_state=target, start_after=context.now))
             else:
                 task_plan.set_desired_state(task, target)

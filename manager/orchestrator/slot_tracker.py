@@ -130,7 +130,7 @@ class SlotTracker:
             return True
         status = service.update_status
         if status is not None and status.reason in NODE_WAITS:
-            return False  # only a full pass can tell that the wait is over
+            return False  # any slot may be the one that waits, so reconcile all
         rebalancing = status is not None and status.rebalancing
         return bool(self._waiting and update.parallelism(service) and not rebalancing)
 

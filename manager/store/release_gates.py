@@ -11,7 +11,7 @@ import msgspec
 
 
 class Gate(msgspec.Struct, frozen=True):
-    """A feature that the release before `release` does not know.
+    """A feature that needs `release` or later.
 
     `purpose` names it in error messages, in the plural. `fields` has the paths of its stored
     fields, with dots between structs. If such a field is not used, its value is empty, 0 or None.
