@@ -29,7 +29,7 @@ from manager.diagnosis.advice import (
 )
 from manager.diagnosis.placement_analyzer import PlacementAnalyzer
 from manager.diagnosis.volume_change_problems import stalled_change_remedy
-from manager.orchestrator import dependencies
+from manager.orchestrator import dependencies, unavailable_nodes
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     TaskPlan,
@@ -269,6 +269,7 @@ def _flags_of(network: Network) -> list[str]:
 def _on_lost_nodes(view: View, service: Service, tasks: Sequence[Task]) -> Iterator[Advice]:
     """Yield the advice for tasks that stay on a node that is down, for their `loss_grace`."""
     ids = {t.node_id for t in tasks if t.desired_state.to_run and t.status.state.on_node}
+    ids |= {node.id for node in unavailable_nodes.held_by_loss_grace(view, service).values()}
     nodes = (view.get(Node, id) for id in sorted(ids))
     if down := [n for n in nodes if n is not None and n.status.state is NodeState.DOWN]:
         ways = [start_node_remedy(down[0])]

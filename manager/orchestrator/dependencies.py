@@ -5,7 +5,7 @@ to run first. All other reasons are dependencies (label `shoal.depends_on`).
 
 A new task waits until each dependency of its service meets its condition. This also applies to a
 task that replaces a failed one. An update also waits until the updates of the dependencies have
-ended, are paused, or only wait for the loss grace of a replica. The conditions are:
+ended or are paused. The conditions are:
 
   started    a task of the dependency is starting or running, or has completed; or the dependency
              has run before, and now waits for the absent node with its volumes
@@ -28,7 +28,6 @@ from msgspec.structs import replace
 
 from common.errors import Invalid
 from common.model.base import Version
-from common.model.extension_labels import LOSS_GRACE
 from common.model.node import Availability, Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task, TaskState
@@ -361,7 +360,7 @@ def _is_up_to_date(view: View, service: Service) -> bool:
     """
     if service.spec.mode.is_job:
         return True
-    if update.is_in_progress(service) and not _waits_only_for_loss_grace(view, service):
+    if update.is_in_progress(service):
         return False
     if update.is_paused(service):
         return True
@@ -370,19 +369,6 @@ def _is_up_to_date(view: View, service: Service) -> bool:
         for task in view.find(Task, service_id=service.id)
         if not _is_skipped(view, task)
     )
-
-
-def _waits_only_for_loss_grace(view: View, service: Service) -> bool:
-    """Whether the update waits for a lost replica, while the others run. That may take hours."""
-    status = service.update_status
-    if not (status and status.reason is Reason.NODE_DOWN and LOSS_GRACE in service.spec.labels):
-        return False
-    others = [
-        task
-        for task in view.find(Task, service_id=service.id)
-        if task.desired_state is TaskState.RUNNING and task.node_id and not _is_skipped(view, task)
-    ]
-    return bool(others) and all(task.status.is_up for task in others)
 
 
 def _is_skipped(view: View, task: Task) -> bool:

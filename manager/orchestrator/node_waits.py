@@ -4,9 +4,13 @@ A task gets no more requests once it should stop, and that cannot be taken back.
 depends on its own node, on the old task's node, and on each node that has to confirm that it sends
 no more requests (`manager/dispatcher/delayed_stops.py`). So an update or a drain waits before the
 stop, rather than after it.
+
+A loss grace may last for hours. So it holds up only its own replica: an update leaves that one out,
+as it does with a global service on a node that is down, and begins again when the node returns.
 """
 
 import datetime as dt
+import functools
 
 from common.model.extension_labels import LOSS_GRACE
 from common.model.node import Availability
@@ -15,6 +19,7 @@ from common.reason_codes import NO_CAUSE, Cause, Reason
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
+    SlotKey,
     TaskPlan,
     eviction_time,
     is_on_down_node,
@@ -27,28 +32,77 @@ from manager.queries.nodes import hostname_or_id, unmet_constraints
 _RECHECK = dt.timedelta(seconds=0.25)
 
 
-def update_obstacle(
-    context: ServiceContext, task_plan: TaskPlan, slot: Slot, *, keeps_a_replica: bool
-) -> Cause:
-    """Return why an update must not stop the old task of `slot` first, or NO_CAUSE.
+class StopGuard:
+    """Decides, for one pass, which old tasks an update must not stop first.
 
-    With `keeps_a_replica`, the last one that serves waits for those whose nodes are down.
+    With `is_rolling`, the last replica that serves waits for those whose nodes are down.
     """
-    for task in slot.tasks:
-        if until := presumed_stop_time(context, slot, task):
-            task_plan.schedule_wakeup(until)
-            return down_node_cause(context, task)
-    if not any(_is_running(context, task) for task in slot.active):
-        return NO_CAUSE
-    for successor in slot.active:
-        if is_on_down_node(context, successor):
-            return down_node_cause(context, successor)
-    silent = [node_id for node_id in context.silent_nodes() if _is_involved(context, slot, node_id)]
-    if not (silent or keeps_a_replica) or _has_other_replica(context, task_plan, slot):
-        return NO_CAUSE
-    if keeps_a_replica and (lost := _lost_replica(context, task_plan)):
-        return down_node_cause(context, lost)
-    return _silent_node_cause(context, task_plan, silent[0]) if silent else NO_CAUSE
+
+    def __init__(
+        self, context: ServiceContext, task_plan: TaskPlan, *, is_rolling: bool, is_rollback: bool
+    ) -> None:
+        self._context = context
+        self._task_plan = task_plan
+        self._is_rolling = is_rolling
+        self._is_rollback = is_rollback
+
+    def obstacle(self, slot: Slot) -> Cause:
+        """Return why the old task of `slot` has to stay, or NO_CAUSE."""
+        context = self._context
+        for task in slot.tasks:
+            until = presumed_stop_time(context, slot, task)
+            # A successor that fits nowhere is no second writer, and its error tells the user more.
+            if until and (not _is_long_wait(context, task, until) or context.capacity(task.slot)):
+                self._task_plan.schedule_wakeup(until)
+                return down_node_cause(context, task)
+        if not any(_is_running(context, task) for task in slot.active):
+            return NO_CAUSE
+        for successor in slot.active:
+            if is_on_down_node(context, successor):
+                return down_node_cause(context, successor)
+        silent = [id for id in context.silent_nodes() if _is_involved(context, slot, id)]
+        if not (silent or self._is_rolling) or self._has_other_replica(slot):
+            return NO_CAUSE
+        if self._is_rolling and any(map(_works, slot.active)) and (lost := self._awaited_replica):
+            return down_node_cause(context, lost)
+        return _silent_node_cause(context, self._task_plan, silent[0]) if silent else NO_CAUSE
+
+    def _has_other_replica(self, slot: Slot) -> bool:
+        """Whether another slot is known to serve. Only large services have partial plans."""
+        if self._task_plan.is_partial:
+            return True
+        context, slots, keys = self._context, self._task_plan.slots(), self._may_serve
+        for index in reversed(range(len(keys))):
+            if keys[index] == slot.key:
+                continue
+            if any(
+                _is_running(context, task) and task.node_id not in context.silent_nodes()
+                for task in slots[keys[index]].active
+            ):
+                return True
+            del keys[index]  # no task begins to serve within a pass
+        return False
+
+    @functools.cached_property
+    def _may_serve(self) -> list[SlotKey]:
+        return list(self._task_plan.slots())
+
+    @functools.cached_property
+    def _awaited_replica(self) -> Task | None:
+        """A lost task whose successor could serve while the last replica is replaced."""
+        context = self._context
+        # The last replica of a release that is being rolled back may be broken.
+        is_urgent = self._is_rollback or context.is_stack_rollback()
+        for slot in self._task_plan.slots().values():
+            for task in slot.tasks:
+                until = presumed_stop_time(context, slot, task)
+                if not until and len(slot.active) == 1 and slot.active[0] is task:
+                    until = eviction_time(context, context.node(task.node_id))
+                if until and not _is_long_wait(context, task, until):
+                    return task
+                if until and not is_urgent and context.capacity(task.slot) > 1:
+                    return task
+        return None
 
 
 def holds_up_drain(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bool:
@@ -71,18 +125,22 @@ def find_lost_task(context: ServiceContext, slot: Slot) -> Task | None:
 
 def waits_out_loss_grace(context: ServiceContext, slot: Slot) -> bool:
     """Whether `slot` may wait for so long that the update has to go on with the others."""
-    return LOSS_GRACE in context.service.spec.labels and find_lost_task(context, slot) is not None
-
-
-def _has_other_replica(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> bool:
-    """Whether another slot is known to serve. Only large services have partial plans."""
-    # An update stops the first slots first, so the search is short from the end.
-    return task_plan.is_partial or any(
-        _is_running(context, task) and task.node_id not in context.silent_nodes()
-        for other in reversed(task_plan.slots().values())
-        if other.key != slot.key
-        for task in other.active
+    return LOSS_GRACE in context.service.spec.labels and any(
+        (until := presumed_stop_time(context, slot, task)) and _is_long_wait(context, task, until)
+        for task in slot.tasks
     )
+
+
+def _is_long_wait(context: ServiceContext, task: Task, until: dt.datetime) -> bool:
+    """Whether `until` is the end of a loss grace that is longer than the usual one."""
+    node = context.node(task.node_id)
+    if node is None or until != eviction_time(context, node):
+        return False
+    return node.status.awaited_until is None or until > node.status.awaited_until
+
+
+def loss_grace_remedy(node_name: str) -> str:
+    return f"to replace it before its loss grace ends, run: shoal node drain {node_name}"
 
 
 def down_node_cause(context: ServiceContext, task: Task) -> Cause:
@@ -90,7 +148,7 @@ def down_node_cause(context: ServiceContext, task: Task) -> Cause:
     name = _name(context, task.node_id)
     text = f"waits for replica {task.slot or name}, whose node {name} is down"
     if LOSS_GRACE in context.service.spec.labels:
-        text += f"; to replace it before its loss grace ends, run: shoal node drain {name}"
+        text += f"; {loss_grace_remedy(name)}"
     return Cause(Reason.NODE_DOWN, text)
 
 
@@ -99,16 +157,6 @@ def _silent_node_cause(context: ServiceContext, task_plan: TaskPlan, node_id: st
     name = _name(context, node_id)
     text = f"waits until node {name} answers or is marked down; the old task keeps running"
     return Cause(Reason.NODE_SILENT, text)
-
-
-def _lost_replica(context: ServiceContext, task_plan: TaskPlan) -> Task | None:
-    """Return a task that will get a successor when its loss grace ends."""
-    for slot in task_plan.slots().values():
-        if len(slot.active) == 1 and eviction_time(context, context.node(slot.active[0].node_id)):
-            return slot.active[0]
-        if lost := find_lost_task(context, slot):
-            return lost
-    return None
 
 
 def _is_involved(context: ServiceContext, slot: Slot, node_id: str) -> bool:
@@ -131,6 +179,10 @@ def _may_get_successor(context: ServiceContext, node_id: str) -> bool:
 
 def _is_running(context: ServiceContext, task: Task) -> bool:
     return task.status.state is TaskState.RUNNING and not node_is_down(context.node(task.node_id))
+
+
+def _works(task: Task) -> bool:
+    return task.status.is_up and task.status.reason is not Reason.FAILING_CHECK
 
 
 def _name(context: ServiceContext, node_id: str) -> str:

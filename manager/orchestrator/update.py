@@ -53,6 +53,7 @@ from manager.orchestrator.reconcile_state import (
     add_task,
     fill_slot,
     has_exited,
+    is_on_down_node,
     is_unassigned,
     node_is_down,
     node_is_drained,
@@ -206,13 +207,13 @@ def parallelism(service: Service) -> int:
 
 def pending_slots(context: ServiceContext, slots: Iterable[Slot]) -> Iterator[SlotKey]:
     """Return the keys of the slots that the update still has to replace, the next one first."""
-    found = (slot for slot in slots if _needs_update(context, slot))
+    found = (s for s in slots if _needs_update(context, s) and not _is_set_aside(context, s))
     return (slot.key for slot in sorted(found, key=lambda slot: _runs(context, slot)))
 
 
 def needs_replacement(context: ServiceContext, tasks: Iterable[Task]) -> bool:
     """Whether the update still has to replace `tasks`, the tasks of one slot."""
-    return any(_needs_update(context, slot) for slot in TaskPlan(tasks).slots().values())
+    return any(pending_slots(context, TaskPlan(tasks).slots().values()))
 
 
 def is_updating_slot(context: ServiceContext, slot: Slot) -> bool:
@@ -240,6 +241,7 @@ def advance(
         _stop_held_back(context, task_plan)
         return service
     slots = [slot for key, slot in task_plan.slots().items() if updatable(key)]
+    slots = _leave_out_lost(context, task_plan, slots)
     waiting = [slot for slot in slots if _needs_update(context, slot)]
     if waiting and not is_in_progress(service):
         service = _start(context, waiting)
@@ -253,15 +255,17 @@ def advance(
     slots += unheard
     busy = [slot for slot in slots if _is_busy(context, task_plan, slot, since)]
     rules = _rules(service)
-    taken = sum(not _is_set_aside(context, slot) for slot in busy) + task_plan.busy_elsewhere
+    taken = len(busy) + task_plan.busy_elsewhere
     free = len(waiting) if not rules.parallelism else max(rules.parallelism - taken, 0)
     waits = context.update_waits_for if waiting else NO_CAUSE
     unplaced = tight_updates.placement_wait(context, task_plan, busy)
     if not waits:
         obstacle = _replace_next(context, task_plan, waiting, free)
-        waits = held or unplaced or (_predecessor_wait(context, busy) if busy else obstacle)
-    # A new status brings a full pass, which might name another slot, and so on for ever.
-    if not (task_plan.is_partial and waits.reason in NODE_WAITS):
+        waits = held or unplaced or (_lost_node_wait(context, busy) if taken else obstacle)
+    if task_plan.is_partial and waits.reason in NODE_WAITS:
+        # Only a full pass names the wait, or the two kinds could overwrite each other for ever.
+        task_plan.needs_full_pass = True
+    else:
         service = _with_wait_reason(service, waits)
     if waiting or busy or task_plan.is_partial or any(_needs_update(context, s) for s in unheard):
         return service
@@ -272,14 +276,14 @@ def _replace_next(
     context: ServiceContext, task_plan: TaskPlan, waiting: list[Slot], free: int
 ) -> Cause:
     """Begin to replace `free` of the slots `waiting`. Return why one of them has to wait."""
-    held = NO_CAUSE
+    held, guard = NO_CAUSE, _stop_guard(context, task_plan)
     for slot in sorted(waiting, key=lambda slot: _runs(context, slot)):
         if free <= 0 and not group_turns.is_urgent(context, task_plan, slot):
             continue
         start_first = is_start_first(context.service)
         obstacle = group_turns.update_obstacle(context, task_plan, slot)
         if not (obstacle or start_first):
-            obstacle = _node_obstacle(context, task_plan, slot)
+            obstacle = guard.obstacle(slot)
         if obstacle:
             held = held or obstacle
             continue
@@ -288,27 +292,54 @@ def _replace_next(
     return held
 
 
-def _node_obstacle(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> Cause:
+def _stop_guard(context: ServiceContext, task_plan: TaskPlan) -> node_waits.StopGuard:
     service = context.service
     is_rolling = 0 < parallelism(service) < defaults.replicas(service.spec)
-    # The last replica of a release that is being rolled back may be broken.
-    keeps_a_replica = is_rolling and not is_rolling_back(service)
-    return node_waits.update_obstacle(context, task_plan, slot, keeps_a_replica=keeps_a_replica)
+    return node_waits.StopGuard(
+        context, task_plan, is_rolling=is_rolling, is_rollback=is_rolling_back(service)
+    )
+
+
+def _leave_out_lost(context: ServiceContext, task_plan: TaskPlan, slots: list[Slot]) -> list[Slot]:
+    """Return `slots` without those that are set aside, unless no other one can try the spec."""
+    others = []
+    for slot in slots:
+        if not _is_set_aside(context, slot):
+            others.append(slot)
+        elif not context.update_waits_for:
+            _renew_held_task(context, task_plan, slot)
+    if task_plan.is_partial or any(slot.active for slot in others):
+        return others
+    return [task_plan.slots()[slot.key] for slot in slots]
+
+
+def _renew_held_task(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> None:
+    """Give up a successor from an earlier update, or it would start when the loss grace ends."""
+    for task in slot.active:
+        if task.desired_state is TaskState.READY and _dirty(context, task):
+            task_plan.set_desired_state(task, TaskState.SHUTDOWN)
+    rest = task_plan.slots()[slot.key]
+    if not rest.active:
+        fill_slot(context, task_plan, slot.key, rest)
 
 
 def _is_set_aside(context: ServiceContext, slot: Slot) -> bool:
-    """Whether the new task of `slot` cannot start within a loss grace, so it takes no turn."""
-    if not node_waits.waits_out_loss_grace(context, slot):
+    """Whether only a long loss grace keeps a new task of `slot` from starting."""
+    if not (slot.active and node_waits.waits_out_loss_grace(context, slot)):
         return False
-    return any(restart.follows_lost_task(context, slot, task) for task in slot.active)
+    task = slot.active[0]
+    if restart.follows_lost_task(context, slot, task):
+        return True
+    return not is_start_first(context.service) and context.capacity(task.slot) > 0
 
 
-def _predecessor_wait(context: ServiceContext, busy: Iterable[Slot]) -> Cause:
+def _lost_node_wait(context: ServiceContext, busy: Iterable[Slot]) -> Cause:
     """Return why the update waits for a node that went down while its task was replaced."""
-    lost = next(filter(None, (node_waits.find_lost_task(context, slot) for slot in busy)), None)
-    if lost is None or is_start_first(context.service):
-        return NO_CAUSE
-    return node_waits.down_node_cause(context, lost)
+    for slot in () if is_start_first(context.service) else busy:
+        successors = (task for task in slot.active if is_on_down_node(context, task))
+        if lost := node_waits.find_lost_task(context, slot) or next(successors, None):
+            return node_waits.down_node_cause(context, lost)
+    return NO_CAUSE
 
 
 def _is_unheard(context: ServiceContext, key: SlotKey) -> bool:
@@ -327,7 +358,7 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> Cause:
     """
     stop_first = not is_start_first(context.service)
     gaps = _Gaps(context, task_plan)
-    held = NO_CAUSE
+    held, guard = NO_CAUSE, _stop_guard(context, task_plan)
     for slot in task_plan.slots().values():
         if len(slot.active) < 2 or not (clean := _clean(context, slot)):
             continue
@@ -339,9 +370,10 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> Cause:
         )
         surplus = [task for task in (slot.active if replaces else clean) if task is not best]
         is_gap = best.status.state is not TaskState.RUNNING
+        is_lost = stop_first and is_on_down_node(context, best)
         if is_gap and group_turns.stop_obstacle(context, task_plan, surplus):
             surplus = clean  # the update begins again when the group can spare the member
-        elif is_gap and replaces and (obstacle := _node_obstacle(context, task_plan, slot)):
+        elif is_gap and (replaces or is_lost) and (obstacle := guard.obstacle(slot)):
             held = held or obstacle
             # A loss grace may outlast the time that the new task has for its start.
             begins_again = stop_first and obstacle.reason is Reason.NODE_DOWN
@@ -590,6 +622,7 @@ def _is_overdue(context: ServiceContext, slot: Slot, task: Task) -> bool:
         and _is_awaited(context, slot, task)
         and _overdue_at(task, _started(context.service)) <= context.now
         and not restart.follows_lost_task(context, slot, task)
+        and not _is_set_aside(context, slot)
     )
 
 

@@ -23,6 +23,7 @@ from manager.control.chunked_iteration import by_age
 from manager.orchestrator import (
     dependencies,
     job_time_limit,
+    node_waits,
     task_watch,
     tight_updates,
     unavailable_nodes,
@@ -400,6 +401,7 @@ def _evaluate_long_running(
         return ServiceProgress(text, ProgressState.LIVE)
     if excused:
         text = f"{text}, {excused} waiting for a node that is away"
+        text += _loss_grace_hint(view, service, len(running))
         doubt = _missing_files(view, service, tasks)
         if doubt and not _group_works(view, service):
             return ServiceProgress(text, ProgressState.UNVERIFIED, doubt)
@@ -488,10 +490,18 @@ def _excused(view: View, service: Service, tasks: Sequence[Task]) -> int:
         for task in filter(should_run, tasks)
         if task.node_id in down or (task.status.state is TaskState.PENDING and task.status.err)
         if task.status.reason is not Reason.VOLUME_MOVING
-    }
+    } | unavailable_nodes.held_by_loss_grace(view, service).keys()
     return min(
         len(slots), sum(unavailable_nodes.max_tasks_on_node(node, service.spec) for node in nodes)
     )
+
+
+def _loss_grace_hint(view: View, service: Service, running: int) -> str:
+    capacity = unavailable_nodes.remaining_capacity(view, service)
+    for slot, node in unavailable_nodes.held_by_loss_grace(view, service).items():
+        if capacity(slot) > running:
+            return f"; {node_waits.loss_grace_remedy(hostname_or_id(node))}"
+    return ""
 
 
 def absent_node_warnings(view: View, names: Iterable[str]) -> list[str]:

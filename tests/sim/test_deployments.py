@@ -515,9 +515,7 @@ ABSENCES = list(
 @pytest.mark.parametrize(
     ("after_s", "absence", "update"), ABSENCES if IS_LONG_RUN else ABSENCES[1::7], ids=str
 )
-async def test_a_node_that_is_away_holds_up_only_stop_first_with_a_grace(
-    cluster, after_s, absence, update
-):
+async def test_a_node_that_is_away_holds_up_no_deployment(cluster, after_s, absence, update):
     how, grace = absence
     replicas, order = update
     cluster.server = Program(stop_s=0.4)
@@ -535,25 +533,12 @@ async def test_a_node_that_is_away_holds_up_only_stop_first_with_a_grace(
         tasks = running(cluster.store.view().find(Task))
         return {image_of(task) for task in tasks if task.node_id != cluster.node(away).id}
 
-    async def finish(deployment, version):
-        wanted = {f"{name}:{version}" for name in ("api", "agent", "front")}
-        async with asyncio.TaskGroup() as group:
-            ending = group.create_task(deployment)
-            await asyncio.wait([ending], timeout=120)
-            if not ending.done() and (grace, order) == ("1h", "stop-first"):
-                # The lost replica may still run. A deployment keeps `front` until `api` is ready,
-                # but a rollback takes it back meanwhile.
-                assert images() == {f"api:{version}", f"agent:{version}", "front:1"}
-                [api] = cluster.store.view().find(Service, name="s_api")
-                assert api.update_status.message.endswith(f"node drain {away}")
-                await cluster.update_node(away, availability=Availability.DRAIN)
-        assert ending.result().error == ""
-        assert images() == wanted
-
-    await finish(cluster.ended(2), 2)
+    assert (await cluster.ended(2)).error == ""
+    assert images() == {"api:2", "agent:2", "front:2"}
     [warning] = absent_node_warnings(cluster.store.view(), ["s_agent", "s_front"])
     assert warning.startswith(f"node {away} is {how}, so s_agent will")
-    await finish(cluster.roll_back(), 1)
+    assert (await cluster.roll_back()).error == ""
+    assert images() == {"api:1", "agent:1", "front:1"}
     await cluster.deploy(one_per_node(3, replicas, order, grace))
     await cluster.reconnect_node(away)
     await cluster.update_node(away, availability=Availability.ACTIVE)

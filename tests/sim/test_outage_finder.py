@@ -41,7 +41,7 @@ def test_the_outage_is_short_and_the_operation_ends(line, outage_s):
 @pytest.mark.parametrize(
     ("line", "module", "name", "bug", "kind"),
     [
-        (OTHER_NODE_HANGS, node_waits, "update_obstacle", NO_CAUSE, "late"),
+        (OTHER_NODE_HANGS, node_waits.StopGuard, "obstacle", NO_CAUSE, "late"),
         (REBOOT, reconcile_state, "is_stopping", False, "two writers"),
         (NO_SPARE_NODE, orchestrator, "_lets_old_stop", False, "missed wake-up"),
     ],

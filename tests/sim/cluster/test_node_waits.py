@@ -1,6 +1,7 @@
 """What the user of an update sees while it waits for a node, and how to go on."""
 
 import asyncio
+import json
 
 import pytest
 
@@ -54,10 +55,9 @@ async def test_a_loss_grace_holds_up_only_its_replica_until_it_is_overruled(way_
         await cluster.shoal(f"{CREATE} --replicas 3 --loss-grace 1h web:1")
         cluster["w1"].power_off()
         await asyncio.sleep(15)
-        await cluster.shoal("service update --detach --image web:2 web")
-        await asyncio.sleep(30)
+        result = await cluster.shoal("service update --image web:2 web")
         assert images(cluster) == ["web:2"] * 2
-        assert "shoal node drain w1" in (await cluster.shoal("why web")).output
+        assert "shoal node drain w1" in result.output
         await cluster.shoal(way_out)
         await cluster.until(lambda: images(cluster) == ["web:2"] * 3, 3)
 
@@ -155,9 +155,14 @@ async def test_other_replicas_are_updated_when_a_node_dies_during_a_stop():
         await asyncio.sleep(3)
         cluster["w1"].power_off()
         await cluster.until(lambda: images(cluster) == ["web:2"] * 2, 40)
+        await cluster.shoal("service update --image web:3 web")
+        assert "a node that is down: w1" in (await cluster.shoal("why web")).output
+        await cluster.shoal("node drain w1")
+        await cluster.until(lambda: len(images(cluster)) == 3, 3)
+        assert images(cluster) == ["web:3"] * 3
 
 
-async def test_a_large_update_goes_on_beside_a_lost_node_and_ends_after_its_grace():
+async def test_a_large_update_goes_on_beside_a_lost_node_whose_replicas_follow_later():
     async with simulated_cluster(workers=1) as cluster:
         await cluster.shoal(
             f"{CREATE} --replicas 50 --update-parallelism 10 --loss-grace 30s web:1"
@@ -166,5 +171,116 @@ async def test_a_large_update_goes_on_beside_a_lost_node_and_ends_after_its_grac
         await asyncio.sleep(5)
         await cluster.shoal("service update --detach --image web:2 web")
         await cluster.until(lambda: images(cluster) == ["web:2"] * 25, 20)
-        assert await cluster.settle()
-        assert images(cluster) == ["web:2"] * 50
+        await cluster.until(lambda: images(cluster) == ["web:2"] * 50, 35)
+
+
+async def test_a_large_update_names_a_node_that_dies_during_a_stop():
+    async with simulated_cluster(workers=1) as cluster:
+        cluster.registry.push("web:1", Program(stop_s=8))
+        await create_on(cluster, "w1")
+        await cluster.shoal("node update --availability pause w1")
+        await cluster.shoal("service scale web=50")
+        await cluster.shoal("service update --detach --image web:2 web")
+        await asyncio.sleep(3)
+        cluster["w1"].power_off()
+        await asyncio.sleep(8)
+        assert "whose node w1 is down" in (await cluster.shoal("why web")).output
+
+
+async def test_a_replica_that_was_left_out_is_updated_when_its_node_returns():
+    async with simulated_cluster(workers=2) as cluster:
+        await cluster.shoal(f"{CREATE} --replicas 3 --loss-grace 1h web:1")
+        cluster["w1"].cut_off()
+        await asyncio.sleep(15)
+        await cluster.shoal("service update --image web:2 web")
+        assert sorted(images(cluster)) == ["web:1", "web:2", "web:2"]
+        cluster["w1"].reconnect()
+        await cluster.until(lambda: images(cluster) == ["web:2"] * 3, 20)
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+async def test_without_a_replica_to_spare_an_update_waits_and_says_how_to_go_on(replicas):
+    async with simulated_cluster(workers=1) as cluster:
+        await create_on(cluster, "w1", "--loss-grace 1h")
+        await cluster.shoal(f"service scale web={replicas}")
+        cluster["w1"].cut_off()
+        await asyncio.sleep(15)
+        await cluster.shoal("service update --detach --image web:2 web")
+        await asyncio.sleep(15)
+        assert images(cluster) == ["web:1"] * replicas
+        assert "shoal node drain w1" in (await cluster.shoal("why web")).output
+        await cluster.shoal("node drain w1")
+        await cluster.until(lambda: images(cluster).count("web:2") == replicas, 10)
+
+
+@pytest.mark.parametrize(
+    ("options", "exit_code"),
+    [("--replicas-max-per-node 1", 0), ("--mount src=data{{.Task.Slot}},dst=/data", 3)],
+)
+async def test_the_last_replica_does_not_wait_for_one_that_fits_nowhere(options, exit_code):
+    async with simulated_cluster(workers=1) as cluster:
+        await cluster.shoal(f"{CREATE} --replicas 2 --loss-grace 1h {options} web:1")
+        cluster["w1"].power_off()
+        await asyncio.sleep(15)
+        result = await cluster.attempt("service update --image web:2 web")
+        assert (result.exit_code, images(cluster)) == (exit_code, ["web:2"])
+        assert "node drain" not in result.output
+
+
+async def test_an_update_fails_soon_if_only_the_lost_node_could_run_the_service():
+    async with simulated_cluster(workers=1) as cluster:
+        await create_on(cluster, "w1", "--loss-grace 1h --mount src=data,dst=/data")
+        cluster["w1"].power_off()
+        await asyncio.sleep(15)
+        async with asyncio.timeout(60):
+            result = await cluster.attempt("service update --image web:2 web")
+        assert result.exit_code == 1
+        assert "w1" in result.output
+
+
+async def deploy(cluster, version, replicas):
+    rules = {"update_config": {"order": "stop-first"}, "labels": {"shoal.loss_grace": "1h"}}
+    services = {
+        "api": {"image": f"api:{version}", "deploy": rules | {"replicas": replicas}},
+        "front": {"image": f"front:{version}", "depends_on": ["api"]},
+    }
+    cluster.write({"compose.yaml": json.dumps({"services": services})})
+    return await cluster.shoal("stack deploy --timeout 1m shop")
+
+
+def all_images(cluster):
+    return sorted(process.image for process in cluster.running())
+
+
+async def test_a_deployment_and_its_dependents_go_on_during_a_loss_grace():
+    async with simulated_cluster(workers=2) as cluster:
+        await deploy(cluster, 1, replicas=3)
+        cluster["w1"].power_off()
+        await asyncio.sleep(15)
+        result = await deploy(cluster, 2, replicas=3)
+        assert all_images(cluster) == ["api:2", "api:2", "front:2"]
+        assert "shoal node drain w1" in result.output
+
+
+async def test_a_stack_rollback_replaces_the_last_replica_during_a_loss_grace():
+    async with simulated_cluster(workers=1) as cluster:
+        await deploy(cluster, 1, replicas=2)
+        await deploy(cluster, 2, replicas=2)
+        cluster["w1"].power_off()
+        await asyncio.sleep(15)
+        await cluster.shoal("stack rollback --timeout 1m shop")
+        assert all_images(cluster) == ["api:1", "front:1"]
+
+
+async def test_an_update_names_a_node_that_dies_with_a_successor():
+    async with simulated_cluster(workers=1) as cluster:
+        cluster.registry.push("web:1", Program(stop_s=8))
+        await create_on(cluster, "w1", "--loss-grace 1h --replicas-max-per-node 1")
+        await cluster.shoal("service scale web=2")
+        await cluster.shoal("service update --detach --update-parallelism 0 --image web:2 web")
+        await asyncio.sleep(1)
+        cluster["w1"].power_off()
+        await asyncio.sleep(15)
+        assert "shoal node drain w1" in (await cluster.attempt("why web")).output
+        await cluster.shoal("node drain w1")
+        await cluster.until(lambda: images(cluster) == ["web:2"], 5)
