@@ -209,6 +209,8 @@ def shoal(
     from cli.client.client import Client, default_host, split_hosts  # the help needs none of them
 
     def note(line: str) -> None:
+        if sys.stdout.isatty() and sys.stderr.isatty():  # a progress line may be unfinished
+            sanitize_terminal.print_unfiltered("\r\033[K", nl=False, err=True)
         click.echo(line, err=True)
 
     address, source = (host, "-H") if host else default_host()

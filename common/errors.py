@@ -137,9 +137,10 @@ class NoLeader(Unavailable):
         self,
         # Docker's message, which clients search for, and then the remedy.
         message: str = "The swarm does not have a leader. It's possible that too few managers are "
-        "online. Make sure more than half of the managers are online. What is stored can still be "
-        "listed; if the others are permanently lost, see: shoal swarm init --force-new-cluster "
-        "--dry-run",
+        "online. Make sure more than half of the managers are online. If they are, check the "
+        "network between them and this manager. What is stored can still be listed on a manager or "
+        "over ssh, but not with a certificate of `shoal access`; if the others are permanently "
+        "lost, see: shoal swarm init --force-new-cluster --dry-run",
     ) -> None:
         super().__init__(message)
 

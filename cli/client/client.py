@@ -14,7 +14,15 @@ import urllib.parse
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from cli.client.connection import PIECE, Body, Connection, Response, TcpConnection, UnixConnection
+from cli.client.connection import (
+    NO_ROUTE,
+    PIECE,
+    Body,
+    Connection,
+    Response,
+    TcpConnection,
+    UnixConnection,
+)
 from cli.client.errors import (
     ApiError,
     CliError,
@@ -24,6 +32,7 @@ from cli.client.errors import (
     too_old,
 )
 from cli.client.leader_wait import retry_while_leaderless
+from cli.client.watchdog import Watchdog
 from common import reason_codes
 from common.reason_codes import Reason
 from common.release_versions import release_in_engine_version
@@ -58,7 +67,7 @@ class Client:
     ) -> None:
         """Prepare requests to `host`. `tls` has the TLS settings for TCP.
 
-        `note` is called with one line of text if the daemon's data may be outdated, but only once.
+        `note` prints a line for the user, such as what the command waits for.
 
         `source` is the option or variable with which the user chose `host`. The daemon at this
         address may be Docker's. So before a request that changes something, the client checks that
@@ -71,7 +80,9 @@ class Client:
         # The error for requests that change something; "": they are allowed; None: not checked yet
         self._refusal = None if source and host != DEFAULT_HOST else ""
         self.tls = tls
-        self._note: Callable[[str], object] | None = note
+        self.note = note
+        self.watchdog: Watchdog | None = Watchdog(host, self.connection, note)
+        self._has_noted_stale = False
         self.was_stale = False  # whether a manager has answered without a leader
         self._has_answered = False
         self._retry: Callable[[_Send], Response] | None = None  # None: no request is repeated
@@ -103,20 +114,11 @@ class Client:
         `same_manager` is for requests about a manager's own images, which another one would lack.
         """
         outer = self._retry
-        self._retry = retry_while_leaderless if same_manager else self._retry_on_any_manager
+        self._retry = lambda send: retry_while_leaderless(self, send, same_manager=same_manager)
         try:
             yield
         finally:
             self._retry = outer
-
-    def _retry_on_any_manager(self, send: _Send) -> Response:
-        try:
-            return retry_while_leaderless(send, self.fail_over)
-        except NoResponse:
-            if len(self.hosts) == 1:
-                raise
-        self.fail_over()
-        return retry_while_leaderless(send, self.fail_over)
 
     def require_shoal_daemon(self) -> None:
         """Raise CliError if the user chose the address of another program, such as Docker.
@@ -245,9 +247,9 @@ class Client:
             self._refusal = ""  # spares the round trip of `require_shoal_daemon`
         stale = response.headers.get("shoal-stale")
         self.was_stale |= stale is not None
-        if stale is not None and self._note is not None:
-            self._note(_as_of(stale))
-            self._note = None
+        if stale is not None and not self._has_noted_stale:
+            self.note(_as_of(stale))
+            self._has_noted_stale = True
         return response
 
     def hijack(self, path: str, body: object, **query: object) -> tuple[socket.socket, bytes]:
@@ -263,6 +265,7 @@ class Client:
         )
         self._check_change(path)
         connection = self.connection()
+        connection.is_hijacked = True
         raw = self._connected(connection)
         connection.has_sent, data = True, b""
         try:
@@ -285,7 +288,9 @@ class Client:
 
     def dial(self) -> socket.socket:
         """Return a connection to the daemon for another client's requests. Raises CliError."""
-        raw = self._connected(self.connection())
+        connection = self.connection()
+        connection.watchdog = None  # the other client decides how long it waits
+        raw = self._connected(connection)
         raw.settimeout(None)
         return raw
 
@@ -297,6 +302,11 @@ class Client:
 
     def connection(self, timeout_s: float | None = TIMEOUT_S) -> Connection:
         """Return a connection for one request. Raises CliError."""
+        connection = self._new_connection(timeout_s)
+        connection.watchdog = self.watchdog
+        return connection
+
+    def _new_connection(self, timeout_s: float | None) -> Connection:
         if self._unix:
             return UnixConnection(self._rest, timeout_s)
         if self._shared_login is not None:
@@ -376,6 +386,12 @@ class Client:
             return (
                 f"nothing listens at {self.host}: the daemon is down, or your certificate was "
                 "revoked and the cluster has no other. An admin can check with: shoal access ls"
+            )
+        has_no_route = getattr(error, "errno", 0) in NO_ROUTE
+        if has_no_route or isinstance(error, socket.gaierror):
+            return (
+                f"cannot reach the daemon at {self.host} ({why}): check the address, that the "
+                "machine is on, and the network and firewalls on the way"
             )
         return (
             f"cannot reach the daemon at {self.host} ({why}): is shoald running? "

@@ -5,19 +5,27 @@ some responses silently when their connection breaks.
 """
 
 import contextlib
+import errno
 import io
 import re
 import socket
+import threading
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import IO, Any, TypeVar
+from typing import IO, TYPE_CHECKING, Any, TypeVar
 
 from cli.client.errors import CliError, ConnectionLost, MalformedResponse
+from cli.client.retry import this_thread
+
+if TYPE_CHECKING:
+    from cli.client.watchdog import Watchdog
 
 T = TypeVar("T")
 Body = bytes | IO[bytes] | Iterable[bytes]
 
 PIECE = 65536  # maximum number of bytes to read at once, and the maximum length of a line
 CONNECT_S = 30.0  # also for requests whose answer has no time limit
+NO_ROUTE = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN)
 _HEADERS_MAX = 100
 _SWITCHING = 101  # after this status, the connection carries another protocol
 _WITHOUT_BODY = (204, 304)
@@ -34,6 +42,35 @@ class Connection:
     def __init__(self, timeout: float | None) -> None:
         self.timeout = timeout
         self.has_sent = False  # whether the daemon may have got the request
+        self.watchdog: Watchdog | None = None
+        self.can_fail_over = this_thread.can_fail_over  # as of its last use
+        self.is_hijacked = False
+        self._lost = ""  # why the connection has died
+        # A weak reference, so that a response that is dropped still closes its socket.
+        self._socket: Callable[[], socket.socket | None] = lambda: None
+
+    @property
+    def is_open(self) -> bool:
+        sock = self._socket()
+        return sock is not None and sock.fileno() >= 0 and not self._lost
+
+    def abort(self, why: str) -> None:
+        """End the waits of other threads for this connection. Reading raises ConnectionLost."""
+        self._lost = why
+        shut_down(self._socket())
+
+    def why_lost(self) -> str:
+        """Return why the connection has died, or "" if its end is the daemon's own."""
+        return self._lost
+
+    def _watched(self, sock: socket.socket) -> socket.socket:
+        """Return a replacement for `sock` that the watchdog can abort."""
+        sock = _WatchedSocket(sock, self)
+        sock.settimeout(self.timeout)
+        self._socket = weakref.ref(sock)
+        if self.watchdog is not None:
+            self.watchdog.watch(self)
+        return sock
 
     def connect(self) -> socket.socket:
         """Return a connected socket with the time limit `timeout`. Raises OSError."""
@@ -41,7 +78,7 @@ class Connection:
 
     def close_reason(self) -> str:
         """Return why the other side has closed the connection, or "" if that is not known."""
-        return ""
+        return self._lost
 
     def request(
         self, method: str, url: str, headers: Mapping[str, str], body: Body | None = None
@@ -90,7 +127,7 @@ class UnixConnection(Connection):
         except OSError:
             sock.close()
             raise
-        return sock
+        return self._watched(sock)
 
 
 class TcpConnection(Connection):
@@ -101,10 +138,47 @@ class TcpConnection(Connection):
         self.name, self._port = name, port
         self._connect_s = min(timeout or CONNECT_S, CONNECT_S)
         self.host = f"[{name.partition('%')[0]}]:{port}" if ":" in name else f"{name}:{port}"
+        self._is_connecting = False
+        self._connect_ended = threading.Event()
+
+    @property
+    def is_open(self) -> bool:
+        return self._is_connecting or super().is_open
+
+    def abort(self, why: str) -> None:
+        super().abort(why)
+        self._connect_ended.set()
 
     def connect(self) -> socket.socket:
-        sock = socket.create_connection((self.name, self._port), self._connect_s)
-        sock.settimeout(self.timeout)
+        self._is_connecting = True
+        try:
+            if self.watchdog is not None:
+                self.watchdog.watch(self)
+            sock = self._watched(self._open_socket())
+        finally:
+            self._is_connecting = False
+        if self._lost:  # `abort` has not known this socket yet
+            shut_down(sock)
+        return sock
+
+    def _open_socket(self) -> socket.socket:
+        """Connect in a thread, because `abort` could not interrupt that call."""
+        results: list[socket.socket | Exception] = []
+
+        def dial() -> None:
+            try:
+                results.append(socket.create_connection((self.name, self._port), self._connect_s))
+            except Exception as error:  # noqa: BLE001  raised below
+                results.append(error)
+            self._connect_ended.set()
+            if self._lost and isinstance(results[0], socket.socket):
+                results[0].close()
+
+        threading.Thread(target=dial, daemon=True).start()
+        self._connect_ended.wait()
+        sock = ConnectionLost(self._lost) if self._lost else results[0]
+        if isinstance(sock, Exception):
+            raise sock
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in _KEEP_ALIVE.items():
@@ -113,16 +187,23 @@ class TcpConnection(Connection):
         return sock
 
 
-class RelayedSocket(socket.socket):
-    """A local socket whose data a thread carries to the daemon and back.
+def shut_down(sock: socket.socket | None) -> None:
+    """Wake the threads that wait for `sock`, unless it is closed."""
+    if sock is not None:
+        with contextlib.suppress(OSError):
+            sock.shutdown(socket.SHUT_RDWR)
 
-    That thread can only close its end. So at the end of the data, `why_lost` is asked, and reading
-    raises ConnectionLost if it returns a reason.
+
+class _WatchedSocket(socket.socket):
+    """A socket that tells the watchdog of its data.
+
+    The watchdog and the relays for ssh and TLS can only close it. So at the end of the data,
+    reading raises ConnectionLost if the connection has died.
     """
 
-    def __init__(self, sock: socket.socket, why_lost: Callable[[], str]) -> None:
+    def __init__(self, sock: socket.socket, connection: Connection) -> None:
         super().__init__(fileno=sock.detach())
-        self._why_lost = why_lost
+        self._connection = connection
 
     def recv(self, size: int, flags: int = 0, /) -> bytes:
         return self._receive(super().recv, size, flags)
@@ -131,6 +212,7 @@ class RelayedSocket(socket.socket):
         return self._receive(super().recv_into, buffer, nbytes, flags)
 
     def _receive(self, read: Callable[..., T], *arguments: object) -> T:
+        self._connection.can_fail_over = this_thread.can_fail_over
         try:
             received = read(*arguments)
         except ConnectionResetError:
@@ -138,10 +220,12 @@ class RelayedSocket(socket.socket):
             raise
         if not received:
             self._check()
+        elif self._connection.watchdog is not None:
+            self._connection.watchdog.record_data()
         return received
 
     def _check(self) -> None:
-        if why := self._why_lost():
+        if why := self._connection.why_lost():
             raise ConnectionLost(why)
 
 

@@ -5,6 +5,7 @@ come from one node. Only commands that follow something, or wait for a leader, c
 they repeat only idempotent requests.
 """
 
+import functools
 import queue
 import re
 import threading
@@ -13,7 +14,8 @@ from typing import TYPE_CHECKING
 
 from cli.client.client import TIMEOUT_S, Client
 from cli.client.connection import Connection
-from cli.client.errors import CliError, MalformedResponse
+from cli.client.errors import ApiError, CliError, MalformedResponse
+from cli.client.watchdog import Watchdog
 
 if TYPE_CHECKING:
     import ssl
@@ -28,6 +30,7 @@ _OF_ONE_NODE = re.compile(
     r"|shoal/swarm/(restore|recover))"
 )
 _NO_LEADER = "it has no leader"
+_NO_LEADER_FOR_TLS = "it has no leader, so it cannot check certificates; lists still work over ssh"
 _NO_MANAGER = {
     "locked": "it is locked; run `shoal swarm unlock` with only this host",
     "inactive": "it is in no cluster",
@@ -48,7 +51,12 @@ class FailoverClient(Client):
         super().__init__(hosts[0], note, tls, source)
         self.hosts = list(dict.fromkeys(hosts))
         self._clients = [Client(host, tls=tls) for host in self.hosts]
-        self._warn = note
+        self._watchdogs: dict[Client, Watchdog] = {}
+        for client in self._clients:
+            client.watchdog = None  # its own requests are only the pings of `_first`
+            find_other = functools.partial(self._find_other, client)
+            self._watchdogs[client] = Watchdog(client.host, client.connection, note, find_other)
+        self._standby: Client | None = None  # has answered while the chosen one was silent
         self._lock = threading.Lock()
         self._chosen: Client | None = None
         self._failure = ""
@@ -57,16 +65,29 @@ class FailoverClient(Client):
         self._clients[0].start_ssh_login()
 
     def connection(self, timeout_s: float | None = TIMEOUT_S) -> Connection:
-        return self._choice().connection(timeout_s)
+        chosen = self._choice()
+        connection = chosen.connection(timeout_s)
+        connection.watchdog = self._watchdogs[chosen]
+        return connection
 
     def fail_over(self) -> None:
         if self._lock.locked():  # another thread is choosing, and the next request waits for it
             return
         with self._lock:
-            found, _ = _first(sorted(self._clients, key=lambda one: one is not self._chosen))
+            preferred = self._standby or self._chosen
+            self._standby = None
+            found, _ = _first(sorted(self._clients, key=lambda one: one is not preferred))
             if found is not None and found is not self._chosen:
-                self._warn(f"Warning: using {found.host} instead of {self.host}")
+                self.note(f"Warning: using {found.host} instead of {self.host}")
                 self._chosen, self.host = found, found.host
+
+    def _find_other(self, silent: Client) -> bool:
+        """Return whether another manager has a leader. `fail_over` then asks that one first."""
+        found, said = _first([client for client in self._clients if client is not silent])
+        if found is None or said[found.host] == _NO_LEADER:
+            return False
+        self._standby = found
+        return True
 
     def _check_change(self, path: str) -> None:
         if self._choice().host != self.hosts[0] and _OF_ONE_NODE.match(path):
@@ -93,7 +114,7 @@ class FailoverClient(Client):
         self.host = self._chosen.host
         if skipped := lines[: self.hosts.index(self.host)]:
             using = f"Warning: using {self.host}, with the containers, images and volumes there"
-            self._warn("\n  ".join([using, *skipped]))
+            self.note("\n  ".join([using, *skipped]))
 
 
 def _first(clients: Sequence[Client]) -> tuple[Client | None, dict[str, str]]:
@@ -110,8 +131,12 @@ def _first(clients: Sequence[Client]) -> tuple[Client | None, dict[str, str]]:
         threading.Thread(target=lambda it=asked: answers.put((it, _ping(it))), daemon=True).start()
         is_last = asked is clients[-1]
         while waiting if is_last else asked in waiting:
+            # A silent minority is not worth a long wait, as it cannot have a leader of its own.
+            is_leaderless = not {_NO_LEADER, _NO_LEADER_FOR_TLS}.isdisjoint(said.values())
+            lacks_quorum = is_leaderless and 2 * len(waiting) < len(clients)
+            wait_s = LAST_WAIT_S if is_last and not lacks_quorum else HEAD_START_S
             try:
-                client, trouble = answers.get(timeout=LAST_WAIT_S if is_last else HEAD_START_S)
+                client, trouble = answers.get(timeout=wait_s)
             except queue.Empty:
                 break
             if not trouble:
@@ -129,5 +154,7 @@ def _ping(client: Client) -> str:
             if answer.headers.get("shoal-leader") == "none":
                 return _NO_LEADER
     except (CliError, OSError, MalformedResponse) as error:
+        if isinstance(error, ApiError) and error.is_leaderless:
+            return _NO_LEADER_FOR_TLS
         return " ".join(str(error).replace(f" at {client.host}", "").split()) or "no answer"
     return "" if state == "active/manager" else _NO_MANAGER.get(state, "it is not a manager")

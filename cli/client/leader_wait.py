@@ -1,34 +1,31 @@
 """Repeats a request that a manager has refused for lack of a leader."""
 
-import math
-import time
 from collections.abc import Callable
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
-from cli.client.errors import ApiError, LeaderTimeout
+from cli.client.errors import ApiError, LeaderTimeout, NoResponse
+from cli.client.retry import SILENCE_S, ManagerRetry
+
+if TYPE_CHECKING:
+    from cli.client.client import Client
 
 T = TypeVar("T")
 
-SILENCE_S = 60.0  # give up if no manager can answer for this many seconds
-PAUSE_S = 0.25
 
-
-def retry_while_leaderless(
-    ask: Callable[[], T], before_retry: Callable[[], None] = lambda: None
-) -> T:
+def retry_while_leaderless(client: "Client", ask: Callable[[], T], *, same_manager: bool) -> T:
     """Retry the idempotent request `ask` while there is no leader. Raises LeaderTimeout.
 
-    The time limit counts from the first refusal, because an image copy may have run for minutes.
+    If another manager may take it, also retry it when it gets no response.
     """
-    deadline = math.inf
-    while True:
-        try:
-            return ask()
-        except ApiError as error:
-            if not error.is_leaderless:
-                raise
-            if time.monotonic() > deadline:
-                raise LeaderTimeout(f"{error} (waited {SILENCE_S:g} s)") from error
-        deadline = min(deadline, time.monotonic() + SILENCE_S)
-        time.sleep(PAUSE_S)
-        before_retry()
+
+    def is_retryable(error: Exception) -> bool:
+        if isinstance(error, NoResponse):
+            return len(client.hosts) > 1 and not same_manager
+        return isinstance(error, ApiError) and error.is_leaderless
+
+    try:
+        return ManagerRetry(client, is_retryable, same_manager=same_manager).call(ask)
+    except ApiError as error:
+        if not error.is_leaderless:
+            raise
+        raise LeaderTimeout(f"{error} (waited {SILENCE_S:g} s)") from error

@@ -49,6 +49,7 @@ class Channel:
         self.refusal = ""
         self.is_closed = False
         self.was_cut = False  # whether the stream has ended before this connection
+        self.on_frame: Callable[[], None] = lambda: None  # for data that has come or was taken
         self.room = threading.Semaphore(_WINDOW)
         self.arrived: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()  # see _WINDOW
 
@@ -111,11 +112,13 @@ class Multiplexer:
                 elif (channel := self._channels.get(number)) is None:
                     continue
                 elif kind == _Kind.TAKEN:
+                    channel.on_frame()
                     channel.room.release()
                 elif kind == _Kind.CLOSE:
                     channel.refusal = data.decode(errors="replace")
                     channel.close()
                 else:
+                    channel.on_frame()
                     channel.arrived.put((kind, data))
         except (EOFError, ConnectionError):
             return

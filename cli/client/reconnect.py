@@ -1,6 +1,5 @@
 """Lets commands that follow a stream go on under a new leader, or with another manager."""
 
-import time
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
@@ -8,6 +7,7 @@ import click
 
 from cli.client.client import Client
 from cli.client.errors import ApiError, CliError, MalformedResponse
+from cli.client.retry import ManagerRetry
 
 T = TypeVar("T")
 
@@ -23,24 +23,20 @@ def stream_with_reconnect(
     Raises the errors of the first attempt, refusals, and the last error after
     `RECONNECT_TIMEOUT_S`.
     """
-    stream = connect()
-    while True:
+    unread = [connect()]
+    retry = ManagerRetry(client, _is_retryable, limit_s=RECONNECT_TIMEOUT_S, pause_s=PAUSE_S)
+
+    def read() -> Iterator[T]:
+        stream = unread.pop() if unread else connect()
         try:
             yield from stream
-            return
         except (CliError, OSError, MalformedResponse):
+            retry.record_success()  # the stream may have been open for hours without an item
             click.echo(f"Warning: {what} broke off; reconnecting", err=True)
-        stream = _reconnect(client, connect)
+            raise
+
+    yield from retry.follow(read)
 
 
-def _reconnect(client: Client, connect: Callable[[], T]) -> T:
-    deadline = time.monotonic() + RECONNECT_TIMEOUT_S
-    while True:
-        time.sleep(PAUSE_S)
-        client.fail_over()
-        try:
-            return connect()
-        except (CliError, OSError, MalformedResponse) as error:
-            is_refused = isinstance(error, ApiError) and error.status != 503
-            if is_refused or time.monotonic() > deadline:
-                raise
+def _is_retryable(error: Exception) -> bool:
+    return not isinstance(error, ApiError) or error.status == 503

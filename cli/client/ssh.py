@@ -13,7 +13,7 @@ import threading
 import urllib.parse
 from typing import NamedTuple, Protocol
 
-from cli.client.connection import Connection, RelayedSocket
+from cli.client.connection import Connection
 from cli.client.errors import CliError
 from cli.client.multiplex import HELLO, WELCOME, Channel, Multiplexer, read_some
 
@@ -234,14 +234,20 @@ class _SharedConnection(Connection):
     def connect(self) -> socket.socket:
         ours, channel = self._link.multiplexer.open_channel()
         self._channel = channel
-        sock = RelayedSocket(ours, lambda: self._link.close_reason() if channel.was_cut else "")
-        sock.settimeout(self.timeout)
-        return sock
+        if self.watchdog is not None:
+            # On a slow link, a ping waits behind the data of an upload.
+            channel.on_frame = self.watchdog.record_data
+        return self._watched(ours)
+
+    def why_lost(self) -> str:
+        if self._channel is not None and self._channel.was_cut:
+            return self._link.close_reason()
+        return self._lost
 
     def close_reason(self) -> str:
         if self._link.multiplexer.has_ended:
             return self._link.close_reason()
-        return self._channel.refusal if self._channel is not None else ""
+        return self._lost or (self._channel.refusal if self._channel is not None else "")
 
 
 def _run(destination: SshTarget) -> tuple[socket.socket, "_Process"]:

@@ -2,23 +2,16 @@
 
 import contextlib
 import os
-import select
 import socket
 import ssl
 import threading
 from pathlib import Path
 
-from cli.client.connection import RelayedSocket, TcpConnection
-from cli.client.errors import CliError, MalformedResponse
+from cli.client.connection import TcpConnection, shut_down
+from cli.client.errors import CliError
 from common.crypto.tls_stream import TlsStream
 
 _CHUNK = 65536
-# A connection that has been quiet for QUIET_S is checked by a ping on another one, and counts as
-# dead after two pings without an answer. TCP's keep-alive is not enough: it rests while sent data
-# is unconfirmed, as in an upload. TCP_USER_TIMEOUT would also cut off a process that reads slowly.
-QUIET_S = 12.0
-PING_S = 10.0
-_MISSES_MAX = 2
 
 
 def client_context(ca: str = "", certificate: str = "", key: str = "") -> ssl.SSLContext:
@@ -61,16 +54,19 @@ class TlsConnection(TcpConnection):
         self._context = context
         self._lock = threading.Lock()
         self._refusal = ""
-        self._lost = ""  # why the connection has died
-        self._is_ping = False
+        self._outer: socket.socket | None = None
+
+    def abort(self, why: str) -> None:
+        self._lost = why
+        shut_down(self._outer)  # first, or the relay would announce a regular end of the input
+        super().abort(why)
 
     def close_reason(self) -> str:
         return self._refusal or self._lost
 
-    def connect(self) -> socket.socket:
+    def _open_socket(self) -> socket.socket:
         """Connect with TLS. Raises OSError."""
-        outer = super().connect()
-        outer.settimeout(self._connect_s)
+        outer = self._outer = super()._open_socket()
         self._stream = TlsStream(self._context, server=False, server_hostname=self.name)
         try:
             begun = self._shake_hands(outer)
@@ -79,11 +75,9 @@ class TlsConnection(TcpConnection):
             raise
         outer.settimeout(None)
         inner, plain = socket.socketpair()
-        ours = RelayedSocket(plain, lambda: self._lost)
-        ours.settimeout(self.timeout)
         inner.sendall(begun)
         threading.Thread(target=self._relay, args=(outer, inner), daemon=True).start()
-        return ours
+        return plain
 
     def _shake_hands(self, outer: socket.socket) -> bytes:
         """Complete the handshake, and return the data that came after it."""
@@ -106,7 +100,7 @@ class TlsConnection(TcpConnection):
 
     def _receive(self, outer: socket.socket, inner: socket.socket) -> None:
         try:
-            while not self._stream.ended and (data := self._next(outer)):
+            while not self._stream.ended and (data := outer.recv(_CHUNK)):
                 with self._lock:
                     text = self._stream.receive(data)
                 inner.sendall(text)
@@ -118,26 +112,6 @@ class TlsConnection(TcpConnection):
         for one, how in ((inner, socket.SHUT_WR), (outer, socket.SHUT_RDWR)):
             with contextlib.suppress(OSError):
                 one.shutdown(how)
-
-    def _next(self, outer: socket.socket) -> bytes:
-        """Wait for data while the daemon answers pings. Raises OSError."""
-        misses, arrival = 0, select.poll()
-        arrival.register(outer, select.POLLIN)
-        while not arrival.poll(0 if misses == _MISSES_MAX else QUIET_S * 1000):
-            if misses == _MISSES_MAX or self._is_ping:
-                raise TimeoutError
-            misses = 0 if self._answers() else misses + 1
-        return outer.recv(_CHUNK)
-
-    def _answers(self) -> bool:
-        ping = TlsConnection(self.name, self._port, self._context, PING_S)
-        ping._is_ping = True
-        try:
-            ping.request("GET", "/_ping", {}).close()
-        except (OSError, MalformedResponse) as error:
-            # A refused connection or a TLS error shows that the host is still reachable.
-            return isinstance(error, ConnectionRefusedError | ssl.SSLError) or bool(ping._refusal)
-        return True
 
     def _note_loss(self, error: OSError) -> None:
         if not isinstance(error, ConnectionError | ssl.SSLError):  # one side has closed it

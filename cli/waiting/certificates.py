@@ -13,6 +13,7 @@ from cli.client.errors import CliError, MalformedResponse
 from cli.flags.yes import is_yes_given
 from cli.output import format as fmt
 from cli.output.timestamps import parse_api_time
+from cli.waiting.manager_retry import ask_leader
 
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
 POLL_S = 0.5
@@ -117,7 +118,7 @@ def wait_for_certificates(
     """Wait a limited time for the awaited certificates. Return the wanted ones."""
     start = time.monotonic()
     while True:
-        found: list[CertificateJson] = client.get("/shoal/certificates")
+        found: list[CertificateJson] = ask_leader(client, lambda: client.get("/shoal/certificates"))
         states = {one["State"] for one in found if is_awaited(one)}
         patience_s = ORDER_S if "ordering" in states else PROBE_S if "failing" in states else 0
         if time.monotonic() - start >= patience_s:

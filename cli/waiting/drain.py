@@ -5,21 +5,24 @@ from __future__ import annotations
 import datetime as dt
 import time
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError
+from cli.client.errors import ApiError, CliError, OutcomeUnknown
+from cli.client.retry import NOTICE_S
 from cli.client.status_reasons import task_reason_code
 from cli.output import format as fmt
 from cli.output.views.local_volumes import is_unknown_api_path
-from cli.waiting.manager_retry import ManagerRetry
+from cli.waiting.manager_retry import INTERRUPTIONS, ask_leader, is_interruption, read_from_leader
 from cli.waiting.status_line import StatusLine
 from common.reason_codes import START_FAILED
 
 if TYPE_CHECKING:
     from cli.client.api_types import Task
+
+T = TypeVar("T")
 
 POLL_S = 0.2
 _ATTEMPTS = 3  # after so many failures, a successor is no longer awaited
@@ -44,60 +47,74 @@ def wait_drained(
     """Wait until the tasks have left the node and their successors run, and show the progress.
 
     `waiting` has the services that will wait according to the plan, which may not show yet.
-    Raises DrainTimeout, or another CliError.
+    Raises DrainTimeout, OutcomeUnknown, or another CliError.
     """
     show = StatusLine()
-    deadline = None if timeout_s is None else clock() + timeout_s
-    most, managers = 0, ManagerRetry(clock)
-    successors, is_done = _Successors(client), False
+    began_s = clock()
+    successors = _Successors(client)
     told: set[str] = set()
-    while True:
-        left: list[Task] | None = None
-        try:
-            tasks: list[Task] = client.get("/tasks", filters={"node": [node_id]})
-            successors.refresh(tasks)
-            left = _remaining_tasks(client, node_id, tasks)
-            for text in _group_waits(client, node_id, left):
-                if text not in told:
-                    told.add(text)
-                    show.print_note(fmt.replace_control_chars(text))
-        except ApiError as error:
-            managers.raise_unless_retryable(error)
-        if left is not None:
-            managers.record_success()
-            most = max(most, len(left))
-            is_done, was_done = not left and not successors.starting, is_done
-            # A task stops waiting only a moment after the service that it depends on runs.
-            if is_done and (was_done or not successors.waiting):
-                names = sorted({*waiting, *_services(client, successors.waiting)})
-                verb = "waits" if len(names) == 1 else "wait"
-                but = f", but {fmt.truncated_list(names)} {verb}; see: shoal why" if names else ""
-                show.end(
-                    fmt.replace_control_chars(f"{most} of {most} tasks have left: drained{but}")
-                )
-                _warn_of_outages(client, node_id, names)
-                return
-            if doing := _what(left, successors):
-                show.update(f"{most - len(left)} of {most} tasks have left: {doing}")
-        if deadline is not None and (left is None or not is_done) and clock() >= deadline:
+
+    def check_deadline(state: str) -> None:
+        if timeout_s is not None and clock() - began_s >= timeout_s:
             show.end()
-            what = (
-                "no manager answers"
-                if left is None
-                else f"the node still has {fmt.pluralize(len(left), 'task')}"
-                if left
-                else f"still starting: {_names(successors.starting)}"
-            )
-            raise DrainTimeout(f"{what} after {timeout_s:g} s; the drain continues")
+            raise DrainTimeout(f"{state} after {timeout_s:g} s; the drain continues")
+
+    def ask(read: Callable[[], T]) -> T:
+        try:
+            return read_from_leader(client, read, lambda: check_deadline("no manager answers"))
+        except INTERRUPTIONS as error:
+            if not is_interruption(error):
+                raise
+            show.end()
+            raise OutcomeUnknown(
+                f"{error}\nThe drain continues, but its result is not known; to see it, run: "
+                f"shoal node ps {node_id}"
+            ) from error
+
+    def poll() -> list[Task]:
+        tasks: list[Task] = client.get("/tasks", filters={"node": [node_id]})
+        successors.refresh(tasks)
+        left = _remaining_tasks(client, node_id, tasks)
+        is_slow = bool(left or successors.starting) and clock() - began_s >= NOTICE_S
+        for text in _obstacles(client, node_id, left, is_slow=is_slow):
+            if text not in told:
+                told.add(text)
+                show.print_note(fmt.replace_control_chars(text))
+        return left
+
+    most = 0
+    was_done = False
+    while True:
+        left = ask(poll)
+        most = max(most, len(left))
+        is_done = not left and not successors.starting
+        # A task stops waiting only a moment after the service that it depends on runs.
+        if is_done and (was_done or not successors.waiting):
+            break
+        was_done = is_done
+        if doing := _what(left, successors):
+            show.update(f"{most - len(left)} of {most} tasks have left: {doing}")
+        if left:
+            check_deadline(f"the node still has {fmt.pluralize(len(left), 'task')}")
+        elif successors.starting:
+            check_deadline(f"still starting: {_names(successors.starting)}")
         pause(POLL_S)
+    names = sorted({*waiting, *ask(lambda: _services(client, successors.waiting))})
+    verb = "waits" if len(names) == 1 else "wait"
+    but = f", but {fmt.truncated_list(names)} {verb}; see: shoal why" if names else ""
+    show.end(fmt.replace_control_chars(f"{most} of {most} tasks have left: drained{but}"))
+    ask_leader(client, lambda: _warn_of_outages(client, node_id, names))
 
 
-def _group_waits(client: Client, node_id: str, left: list[Task]) -> list[str]:
-    """Return why members of groups stay on the node. Releases before 0.6.0 have no groups."""
-    if all(task["DesiredState"] in _STOPPED for task in left):
+def _obstacles(client: Client, node_id: str, left: list[Task], *, is_slow: bool) -> list[str]:
+    """Return why members of groups stay, and if the drain `is_slow`, which nodes are silent.
+
+    Releases before 0.6.0 have no groups, and those before 0.8.0 name no silent nodes.
+    """
+    if not is_slow and all(task["DesiredState"] in _STOPPED for task in left):
         return []
     try:
-        waits: list[str] = client.get(f"/shoal/nodes/{node_id}/drain")
+        waits: list[str] = client.get(f"/shoal/nodes/{node_id}/drain", silent=is_slow or None)
     except ApiError as error:
         if is_unknown_api_path(error):
             return []

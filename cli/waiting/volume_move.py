@@ -15,8 +15,9 @@ from cli.client.errors import (
     OutcomeUnknown,
     ServicesNotReady,
 )
+from cli.client.retry import ManagerRetry
 from cli.output import format as fmt
-from cli.waiting.manager_retry import INTERRUPTIONS, ManagerRetry
+from cli.waiting.manager_retry import is_interruption
 from cli.waiting.status_line import StatusLine
 from common.readiness_verdict import VerdictState
 
@@ -77,9 +78,13 @@ class VolumeMoveWatcher:
     def _reports(self, lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:
         """Yield the reports in `lines`. If they break off, continue with the next leader's."""
         steps: set[str] = set()
-        items, repeated, managers = _decoded(lines), set[str](), ManagerRetry()
-        while True:
-            try:
+        unread = [_decoded(lines)]
+
+        def read() -> Iterator[dict[str, Any]]:
+            path = operation_api_path(self._name)
+            items = unread.pop() if unread else self._client.stream_json("GET", path)
+            repeated = set(steps)
+            with contextlib.suppress(ValueError):  # a line was cut off
                 for item in items:
                     self._id = self._id or item.get("ID", "")
                     if item.get("ID", self._id) != self._id:  # that is another change
@@ -89,17 +94,10 @@ class VolumeMoveWatcher:
                     if item.get("Step") not in repeated:
                         steps.add(item.get("Step", ""))
                         yield item
-                raise MalformedResponse("the last report is missing")
-            except (*INTERRUPTIONS, ValueError) as error:
-                if not self._id:
-                    raise
-                if steps != repeated:
-                    managers.record_success()
-                managers.prepare_retry(self._client, error)
-            items, repeated = (
-                self._client.stream_json("GET", operation_api_path(self._name)),
-                set(steps),
-            )
+            raise MalformedResponse("the last report is missing")
+
+        retry = ManagerRetry(self._client, lambda error: bool(self._id) and is_interruption(error))
+        return retry.follow(read)
 
     def _lost(self) -> str:
         if self._id:

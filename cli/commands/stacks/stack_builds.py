@@ -282,7 +282,7 @@ def _build(
         # Without a leader, managers reject client certificates. Retry here, because `Client`
         # cannot replay a streamed build context.
         attempt = functools.partial(_build_platform, client, group, log, cache_from, platform)
-        id, sources = retry_while_leaderless(attempt)
+        id, sources = retry_while_leaderless(client, attempt, same_manager=True)
         ids.append(id)
     return ids, sources
 

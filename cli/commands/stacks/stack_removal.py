@@ -16,7 +16,7 @@ from cli.output import format as fmt
 from cli.output.views.local_volumes import fetch_volume_copies
 from cli.waiting.deployment import check_role, show_object_changes
 from cli.waiting.drain import GONE, POLL_S
-from cli.waiting.manager_retry import ManagerRetry
+from cli.waiting.manager_retry import read_from_leader
 from cli.waiting.status_line import StatusLine
 from common.model.extension_labels import STACK
 
@@ -142,16 +142,11 @@ def _places(copies: Copies) -> str:
 
 
 def _wait_ended(client: Client, stack: str) -> None:
-    show, managers, has_waited = StatusLine(), ManagerRetry(), False
-    while True:
-        try:
-            if not (left := _remaining_tasks(client, stack)):
-                break
-            managers.record_success()
-            has_waited = True
-            show.update(f"waiting for {fmt.pluralize(left, 'task')} to end")
-        except ApiError as error:
-            managers.raise_unless_retryable(error)
+    show = StatusLine()
+    has_waited = False
+    while left := read_from_leader(client, lambda: _remaining_tasks(client, stack)):
+        has_waited = True
+        show.update(f"waiting for {fmt.pluralize(left, 'task')} to end")
         time.sleep(POLL_S)
     if has_waited:
         show.end("all tasks have ended")

@@ -11,8 +11,8 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
 
 # Shorter limits for the commands that wait. The node sends a sign of life through ssh every 10 s.
 QUICK = """
-from cli.client import multiplex, tls
-multiplex.SILENCE_S, tls.QUIET_S, tls.PING_S = 16, 3, 5
+from cli.client import multiplex, watchdog
+multiplex.SILENCE_S = watchdog.SILENCE_S = 16
 """
 COMPOSE = """
 services:

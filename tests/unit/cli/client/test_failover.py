@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from cli.client import failover, multiplex, tls
+from cli.client import failover, multiplex, tls, watchdog
 from cli.client.client import Client, split_hosts
 from cli.client.errors import CliError, ConnectionLost
 from cli.client.terminal import exec_exit_code
@@ -114,6 +114,25 @@ def test_a_manager_without_a_leader_is_the_last_choice() -> None:
     assert ("DELETE", "/secrets/t") in first.asked
 
 
+def test_without_a_quorum_a_silent_manager_gets_no_long_wait(monkeypatch, tmp_path) -> None:
+    with node() as alone, node() as silent:
+        alone.is_cut_off, silent.is_on = True, False
+        ping = failover._ping
+
+        def shorten_head_start(client):
+            if client.host == alone.host:
+                answer = ping(client)
+                monkeypatch.setattr(failover, "HEAD_START_S", 0.01)
+                return answer
+            return ping(client)
+
+        monkeypatch.setattr(failover, "_ping", shorten_head_start)
+        monkeypatch.setattr(failover, "HEAD_START_S", 60)
+        monkeypatch.setattr(failover, "LAST_WAIT_S", -1)  # such a wait raises ValueError
+        done = run("secret rm s", SHOAL_HOST=f"unix://{tmp_path}/none,{alone.host},{silent.host}")
+    assert done.exception is None
+
+
 def test_the_error_has_the_reason_of_each_host(programs: Path, tmp_path: Path) -> None:
     (programs / "ssh").write_text("#!/bin/sh\necho 'No route to host' >&2; exit 255")
     with node("active/worker") as worker:
@@ -150,7 +169,8 @@ def test_no_other_node_is_changed_in_place_of_the_first(line: str, tmp_path: Pat
 
 @pytest.fixture
 def secure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Any, Client]]:
-    monkeypatch.setattr(tls, "QUIET_S", 0.01)
+    for name in ("TICK_S", "QUIET_S", "PING_PERIOD_S"):
+        monkeypatch.setattr(watchdog, name, 0.01)
     cert, key = str(tmp_path / "cert"), str(tmp_path / "key")
     make = (
         "openssl req -x509 -newkey ed25519 -nodes -subj /CN=m -addext subjectAltName=IP:127.0.0.1"
@@ -171,19 +191,30 @@ def test_a_quiet_stream_stays_open_while_pings_are_answered(secure: tuple[Any, C
         assert (raw.recv(9), raw.recv(9)) == (b"last", b"")
 
 
-def test_a_dead_tls_connection_ends_each_wait(
+def test_a_dead_tls_connection_ends_a_stream(
     secure: tuple[Any, Client], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server, client = secure
     with client.hijack("/stream", {})[0] as raw:
         server.is_on = False
-        monkeypatch.setattr(tls, "PING_S", 0.05)
+        monkeypatch.setattr(watchdog, "SILENCE_S", 0.05)
         with pytest.raises(ConnectionLost, match="does not answer"):
             raw.recv(9)
-    with pytest.raises(CliError, match=r"was lost .* not known whether the request took effect"):
-        client.call("POST", "/hang", patient=True)
-    with pytest.raises(CliError, match="does not answer"):
-        client.open("POST", "/hang", body=iter(lambda: bytes(1 << 20), b""), patient=True)
+
+
+@pytest.mark.parametrize("is_upload", [False, True])
+def test_a_dead_tls_connection_ends_a_request_without_a_time_limit(secure, monkeypatch, is_upload):
+    server, client = secure
+
+    def body():
+        server.is_on = False
+        monkeypatch.setattr(watchdog, "SILENCE_S", 0.05)
+        while is_upload:
+            yield bytes(1 << 20)
+
+    unknown = r"was lost .* not known whether the request took effect"
+    with pytest.raises(CliError, match="does not answer" if is_upload else unknown):
+        client.open("POST", "/hang", body=body(), patient=True)
 
 
 @pytest.mark.real_time
@@ -194,7 +225,7 @@ async def test_a_dead_connection_ends_the_waits_of_the_console(
     async with proxy_daemon_socket(client) as host, DaemonClient(host) as upstream:
         reader, writer = await upstream.hijack("/stream", {})
         server.is_on = False
-        monkeypatch.setattr(tls, "PING_S", 0.05)
+        monkeypatch.setattr(watchdog, "SILENCE_S", 0.05)
         assert await reader.read() == b""
         writer.close()
         async with upstream.session.get("/hang") as answer:

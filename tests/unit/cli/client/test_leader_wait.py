@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from cli.client import leader_wait
+from cli.client import leader_wait, retry
 from cli.client.client import Client
 from cli.client.errors import ApiError, CliError, NoResponse
 from cli.deploy import preflight
@@ -38,7 +38,7 @@ class Daemon(Client):
 
 @pytest.fixture
 def daemon(monkeypatch):
-    monkeypatch.setattr(leader_wait, "time", made := Daemon("unix:///none"))
+    monkeypatch.setattr(retry, "time", made := Daemon("unix:///none"))
     return made
 
 
@@ -58,14 +58,16 @@ def test_the_minute_counts_from_the_first_refusal(daemon):
         return daemon.post("/shoal/images/share")
 
     daemon.back_s = 359
-    assert leader_wait.retry_while_leaderless(copy_image) == "answer"
+    assert leader_wait.retry_while_leaderless(daemon, copy_image, same_manager=True) == "answer"
 
 
 def test_a_build_and_its_request_wait_one_minute_together(daemon):
     daemon.get("/first")
     daemon.back_s = 62
     with daemon.waiting_for_leader(), pytest.raises(CliError, match="no leader"):
-        leader_wait.retry_while_leaderless(lambda: daemon.get("/shoal/build-context"))
+        leader_wait.retry_while_leaderless(
+            daemon, lambda: daemon.get("/shoal/build-context"), same_manager=True
+        )
 
 
 def test_the_outer_context_applies_again_after_an_inner_one(daemon):

@@ -6,16 +6,16 @@ import json
 
 import pytest
 
+from cli.client import retry
 from cli.client.errors import ApiError, CliError, NoResponse, OutcomeUnknown
 from cli.commands.stacks import stack_deployments
-from cli.waiting import manager_retry
 from cli.waiting.service_progress import wait_converged
 from cli.waiting.volume_move import VolumeMoveWatcher
 
 
 @pytest.fixture(autouse=True)
 def no_pauses(monkeypatch):
-    monkeypatch.setattr(manager_retry, "PAUSE_S", 0)
+    monkeypatch.setattr(retry, "PAUSE_S", 0)
 
 
 class Stream(io.BytesIO):
@@ -30,6 +30,9 @@ class Daemon:
 
     host = "ssh://m1"
     waiting_for_leader = contextlib.nullcontext
+
+    def note(self, line):
+        pass
 
     def fail_over(self):
         pass
@@ -82,7 +85,7 @@ def test_only_a_verdict_ends_the_wait(capsys, verdict, code):
 
 @pytest.mark.parametrize("away", BREAKS)
 def test_a_daemon_that_stays_away_leaves_the_result_unknown(monkeypatch, away):
-    monkeypatch.setattr(manager_retry, "SILENCE_S", -1)
+    monkeypatch.setattr(retry, "SILENCE_S", -1)
     with pytest.raises(CliError, match="result is not known") as raised:
         wait_converged(Daemon(away), "web", quiet=True)
     assert raised.value.exit_code == 3

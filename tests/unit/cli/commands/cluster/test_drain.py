@@ -20,6 +20,8 @@ class _Node:
     def get(self, path: str, **query: Any) -> Any:
         if path == "/nodes/n1":
             return {"Status": {"State": self._state}}
+        if path == "/shoal/nodes/n1/drain":
+            return []
         assert (path, query["filters"]) == ("/tasks", {"node": ["n1"]})
         count = self._left.pop(0) if len(self._left) > 1 else self._left[0]
         gone = {"ID": "old", "DesiredState": "shutdown", "Status": {"State": "shutdown"}}
@@ -56,22 +58,6 @@ def test_drain_continues_after_the_command_timed_out() -> None:
             clock=lambda: next(time),
             pause=lambda _: None,
         )
-
-
-def test_drain_waits_at_most_a_minute_for_managers_to_answer(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    """Managers do not answer while they elect a leader."""
-
-    class Silent:
-        def get(self, path: str, **query: Any) -> None:
-            raise ApiError(503, "this manager is locked")
-
-    seconds = iter(range(0, 1000, 10))
-    with pytest.raises(ApiError, match="locked"):
-        wait_drained(Silent(), "n1", None, clock=lambda: next(seconds), pause=lambda _: None)  # type: ignore[arg-type]
-    with pytest.raises(DrainTimeout, match="no manager answers after 5 s"):
-        wait_drained(Silent(), "n1", 5, clock=lambda: next(seconds), pause=lambda _: None)  # type: ignore[arg-type]
 
 
 WAITS = "waits for m3, which is drained and has its volume data"

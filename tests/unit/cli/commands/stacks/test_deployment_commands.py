@@ -38,7 +38,7 @@ def deploy(tmp_path, monkeypatch):
     """
     (tmp_path / "compose.yaml").write_text("name: s\nservices: {web: {image: web}}")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("cli.waiting.manager_retry.PAUSE_S", 0)
+    monkeypatch.setattr("cli.client.retry.PAUSE_S", 0)
     clock = SimpleNamespace(monotonic=itertools.count().__next__)
     monkeypatch.setattr("cli.waiting.deployment.time", clock)
 
@@ -177,7 +177,7 @@ def test_an_open_outcome_at_the_timeout_is_exit_code_1(deploy):
 
 @pytest.mark.parametrize("before", [[], [deployment("running")]])
 def test_a_leader_that_stays_away_is_exit_code_3(deploy, monkeypatch, before):
-    monkeypatch.setattr("cli.waiting.manager_retry.SILENCE_S", -1)
+    monkeypatch.setattr("cli.client.retry.SILENCE_S", -1)
     error = deploy(*before, ApiError(503, "no leader"))[0].exception
     assert (error.exit_code, "shoal stack history" in str(error)) == (3, True)
 

@@ -102,7 +102,7 @@ def test_a_failure_that_the_user_has_seen_is_acknowledged(daemon: Daemon) -> Non
 
 @pytest.mark.parametrize("end", [(), (MalformedResponse("connection closed"),)])
 def test_a_lost_connection_cancels_nothing(daemon: Daemon, monkeypatch, end) -> None:
-    monkeypatch.setattr("cli.waiting.manager_retry.SILENCE_S", 0)
+    monkeypatch.setattr("cli.client.retry.SILENCE_S", 0)
     result = daemon.answer(MOVE, *STEPS, *end)
     assert (result.exception.exit_code, len(daemon.asked)) == (3, 1)
     assert "shoal volume wait data" in f"{result.output}{result.exception}"

@@ -1,0 +1,119 @@
+"""Tells a frozen daemon from a slow request, by pings while all connections to it are quiet.
+
+The checks of TCP and ssh are not enough: the kernel and sshd still answer for a frozen daemon, and
+TCP's keep-alive rests while sent data is unconfirmed. A time limit would cut off slow builds.
+"""
+
+import errno
+import threading
+from collections.abc import Callable
+
+from cli.client.connection import NO_ROUTE, Connection
+from cli.client.errors import CliError, MalformedResponse
+from cli.client.retry import NOTICE_S, SILENCE_S, waiting_notice
+
+# Time is counted in ticks, so that a command that was suspended does not blame the daemon.
+TICK_S = 0.5
+QUIET_S = 1.5  # from the last data to the first ping
+PING_PERIOD_S = 5.0  # from an answered ping to the next one
+FAIL_OVER_S = 5.0  # from an unanswered ping to the search for another manager
+
+
+class Watchdog:
+    """Aborts the connections to the daemon at `host` if it answers no ping for `SILENCE_S`.
+
+    Those whose requests can go to another manager are aborted earlier, if `find_other` finds one.
+    """
+
+    def __init__(
+        self,
+        host: str,
+        new_connection: Callable[[float], Connection],
+        note: Callable[[str], object],
+        find_other: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._host = host
+        self._new_connection = new_connection
+        self._note = note
+        self._find_other = find_other
+        self._lock = threading.RLock()  # signal handlers send requests, too
+        self._connections: set[Connection] = set()
+        self._is_running = False
+        self._overdue_s = -QUIET_S  # since a ping became due; negative before that
+        self._threads: dict[Callable[[], None], threading.Thread] = {}
+
+    def watch(self, connection: Connection) -> None:
+        """Watch `connection` until it is closed."""
+        with self._lock:
+            self._connections.add(connection)
+            if not self._is_running:
+                self._is_running = True
+                self.record_data()
+                threading.Thread(target=self._run, daemon=True).start()
+
+    def record_data(self) -> None:
+        """Record that the daemon has sent or taken data."""
+        with self._lock:
+            self._overdue_s = min(self._overdue_s, -QUIET_S)
+
+    def _run(self) -> None:
+        while True:
+            _wait_for_tick()
+            with self._lock:
+                self._connections = {each for each in self._connections if each.is_open}
+                if not (connections := list(self._connections)):
+                    self._is_running = False
+                    return
+                self._overdue_s += TICK_S
+                overdue_s = self._overdue_s
+            self._check(connections, overdue_s)
+
+    def _check(self, connections: list[Connection], overdue_s: float) -> None:
+        if overdue_s >= SILENCE_S:
+            self.record_data()  # later connections get their own time
+            self._abort(connections)
+            return
+        if overdue_s >= 0:
+            self._start_unless_running(self._ping)
+        if overdue_s >= FAIL_OVER_S and any(each.can_fail_over for each in connections):
+            self._start_unless_running(self._fail_over)
+        # While a process is attached, the terminal and standard error are its own.
+        is_attached = any(each.is_hijacked for each in connections)
+        if NOTICE_S <= overdue_s < NOTICE_S + TICK_S and not is_attached:
+            self._note(waiting_notice(self._host))
+
+    def _start_unless_running(self, work: Callable[[], None]) -> None:
+        if work not in self._threads or not self._threads[work].is_alive():
+            self._threads[work] = threading.Thread(target=work, daemon=True)
+            self._threads[work].start()
+
+    def _ping(self) -> None:
+        try:
+            # A second ping still fits into the time limit, if this one is lost.
+            connection = self._new_connection(SILENCE_S * 0.75)
+            connection.watchdog = None
+            try:
+                connection.request("GET", "/_ping", {}).close()
+            except TimeoutError:
+                connection.abort("no answer in time")
+                return
+        except (CliError, OSError, MalformedResponse) as error:
+            # Other errors are no silence: a daemon that shuts down still finishes its requests.
+            if isinstance(error, OSError) and error.errno in (*NO_ROUTE, errno.EAGAIN):
+                return
+        with self._lock:
+            self._overdue_s = -PING_PERIOD_S
+
+    def _fail_over(self) -> None:
+        if self._find_other():
+            with self._lock:
+                if self._overdue_s >= FAIL_OVER_S:
+                    self._abort([each for each in self._connections if each.can_fail_over])
+
+    def _abort(self, connections: list[Connection]) -> None:
+        for connection in connections:
+            connection.abort(f"{self._host} does not answer")
+
+
+def _wait_for_tick() -> None:
+    threading.Event().wait(TICK_S)

@@ -1,0 +1,152 @@
+"""Tests which waits end when a daemon freezes, and that a slow one is waited for."""
+
+import contextlib
+import errno
+import socket
+import socketserver
+import ssl
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from cli.client import failover, reconnect, retry, watchdog
+from cli.client.client import Client
+from cli.client.errors import MalformedResponse, NoResponse
+from cli.waiting.manager_retry import ask_leader
+from tests.unit.cli.client.fake_ssh import programs
+
+__all__ = ["programs"]
+
+
+class Daemon(socketserver.ThreadingUnixStreamServer):
+    """Sends a first line at /stream, and the last one after `finish` is set."""
+
+    daemon_threads = True
+
+    def __init__(self, path):
+        super().__init__(str(path), socketserver.BaseRequestHandler)
+        self.host = f"unix://{path}"
+        self.is_frozen = False
+        self.leader = b"known"
+        self.finish = threading.Event()
+        self.pings = threading.Semaphore(0)
+
+    def finish_request(self, request, client_address):
+        with contextlib.suppress(OSError):
+            asked = request.recv(65536)
+            if self.is_frozen:
+                self.finish.wait()
+            request.sendall(
+                b"HTTP/1.1 200 OK\r\nSwarm: active/manager\r\nShoal-Leader: %b\r\n\r\nfirst\n"
+                % self.leader
+            )
+            if b"/stream" in asked:
+                self.finish.wait()
+                request.sendall(b"last\n")
+            else:
+                self.pings.release()
+
+    def wait_for_pings(self, count):
+        assert all(self.pings.acquire(timeout=60) for _ in range(count))
+
+
+@pytest.fixture
+def daemons(tmp_path):
+    with Daemon(tmp_path / "a") as first, Daemon(tmp_path / "b") as second:
+        for daemon in (first, second):
+            threading.Thread(target=daemon.serve_forever, args=(0.01,)).start()
+        yield first, second
+        for daemon in (first, second):
+            daemon.finish.set()
+            daemon.shutdown()
+
+
+@pytest.fixture(autouse=True)
+def quick_ticks(monkeypatch):
+    """Let time race, but without a limit until a test sets one."""
+    monkeypatch.setattr(watchdog, "_wait_for_tick", lambda: threading.Event().wait(0.002))
+    monkeypatch.setattr(watchdog, "SILENCE_S", 1e6)
+    monkeypatch.setattr(failover, "HEAD_START_S", 60)
+    monkeypatch.setattr(retry, "PAUSE_S", 0)
+    monkeypatch.setattr(reconnect, "PAUSE_S", 0)
+
+
+def open_stream(client):
+    return client.open("GET", "/stream", patient=True)
+
+
+def follow(client):
+    def read(response):
+        with response:
+            yield from response
+
+    return reconnect.stream_with_reconnect(client, "the log", lambda: read(open_stream(client)))
+
+
+@pytest.mark.parametrize("scheme", ["unix://", "ssh://node"])
+def test_a_frozen_daemon_is_named_and_then_ends_the_stream(daemons, programs, monkeypatch, scheme):
+    daemon, notes = daemons[0], []
+    client = Client(daemon.host.replace("unix://", scheme), notes.append)
+    with open_stream(client) as stream:
+        assert stream.readline() == b"first\n"
+        daemon.is_frozen = True
+        monkeypatch.setattr(watchdog, "SILENCE_S", 60)
+        with pytest.raises(MalformedResponse, match="does not answer"):
+            stream.read()
+    assert set(notes) == {f"Waiting for the daemon at {client.host} to answer"}
+
+
+def test_a_slow_request_outlasts_the_limit_while_pings_are_answered(daemons, monkeypatch):
+    daemon, notes = daemons[0], []
+    # No tick passes during a ping, however busy this computer is.
+    monkeypatch.setattr(watchdog.Watchdog, "_start_unless_running", lambda _, work: work())
+    monkeypatch.setattr(watchdog, "SILENCE_S", 60)
+    with open_stream(Client(daemon.host, notes.append)) as stream:
+        daemon.wait_for_pings(int(2 * watchdog.SILENCE_S / watchdog.PING_PERIOD_S))
+        daemon.finish.set()
+        assert (stream.read(), notes) == (b"first\nlast\n", [])
+
+
+def test_only_a_repeatable_request_leaves_a_frozen_manager(daemons):
+    first, second = daemons
+    client = failover.FailoverClient([first.host, second.host], len, None, "-H")
+    second.leader = b"none"  # so that a slow start cannot move the log
+    with open_stream(client) as build, ThreadPoolExecutor(1) as reader:
+        log = follow(client)
+        assert next(log) == b"first\n"
+        first.is_frozen = True
+        line = reader.submit(next, log)
+        second.wait_for_pings(3)
+        has_left_early = line.done()
+        second.leader = b"known"
+        assert (line.result(), client.host, has_left_early) == (b"first\n", second.host, False)
+        log.close()
+        first.finish.set()
+        assert build.read() == b"first\nlast\n"
+
+
+def test_a_poll_goes_on_at_the_next_manager(daemons):
+    first, second = daemons
+    client = failover.FailoverClient([first.host, second.host], len, None, "-H")
+    client.get("/tasks")
+    first.is_frozen = True
+    assert ask_leader(client, lambda: client.call("GET", "/tasks", patient=True)) == "first\n"
+    assert client.host == second.host
+
+
+def test_a_tls_handshake_with_a_frozen_daemon_is_aborted(monkeypatch):
+    monkeypatch.setattr(watchdog, "SILENCE_S", 60)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        host = f"tcp://127.0.0.1:{listener.getsockname()[1]}"
+        with pytest.raises(NoResponse, match="does not answer"):
+            open_stream(Client(host, tls=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)))
+
+
+def test_a_missing_route_is_not_blamed_on_the_daemon(monkeypatch):
+    def connect(*_):
+        raise OSError(errno.EHOSTUNREACH, "No route to host")
+
+    monkeypatch.setattr(socket, "create_connection", connect)
+    with pytest.raises(NoResponse, match=r"\(No route to host\): check the address"):
+        Client("tcp://127.0.0.1:2376").get("/info")
