@@ -91,8 +91,6 @@ class StopGuard:
     def _awaited_replica(self) -> Task | None:
         """A lost task whose successor could serve while the last replica is replaced."""
         context = self._context
-        # The last replica of a release that is being rolled back may be broken.
-        is_urgent = self._is_rollback or context.is_stack_rollback()
         for slot in self._task_plan.slots().values():
             for task in slot.tasks:
                 until = presumed_stop_time(context, slot, task)
@@ -100,7 +98,8 @@ class StopGuard:
                     until = eviction_time(context, context.node(task.node_id))
                 if until and not _is_long_wait(context, task, until):
                     return task
-                if until and not is_urgent and context.capacity(task.slot) > 1:
+                # The last replica of a release that is being rolled back may be broken.
+                if until and not self._is_rollback and context.capacity(task.slot) > 1:
                     return task
         return None
 

@@ -22,8 +22,6 @@ from msgspec.structs import replace
 from common.ids import IdGenerator
 from common.model.base import ZERO_TIME
 from common.model.cluster import Cluster
-from common.model.deployment import RUNNING, Deployment
-from common.model.extension_labels import STACK
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
@@ -278,7 +276,6 @@ class Orchestrator:
             new_id=self._ids.new,
             silent_nodes=self._silent_nodes,
             capacity=unavailable_nodes.remaining_capacity(view, service),
-            is_stack_rollback=functools.partial(_is_stack_rollback, view, service),
             log_driver=default_log_driver(next(iter(view.find(Cluster)), None)),
             ran=self._ran.get(service.id, {}),
             waits_for=Cause(waits.tasks_reason, waits.tasks),
@@ -438,11 +435,6 @@ class Orchestrator:
                 self._trackers.pop(task.service_id, None)
         self._dirty[task.service_id] = None
         self._note(task)
-
-
-def _is_stack_rollback(view: View, service: Service) -> bool:
-    deployments = view.find(Deployment, stack=service.spec.labels.get(STACK, ""))
-    return any(one.rollback_to and one.state == RUNNING for one in deployments)
 
 
 def _lets_old_stop(old: Task, task: Task, *, is_updating: bool) -> bool:

@@ -52,7 +52,6 @@ class ServiceContext:
     - `spared`: ids of tasks not evicted for now (`graceful_drain.py`, `partitioned_nodes.py`)
     - `group` and `peer_tasks`: the service's group, and the tasks of the other services in it
     - `capacity`: slot number -> how many replicas fit on the available nodes that could take it
-    - `is_stack_rollback`: whether a rollback of the service's stack is in progress
     """
 
     service: Service
@@ -70,9 +69,7 @@ class ServiceContext:
     group: Group | None = None
     peer_tasks: Sequence[Task] = ()
     silent_nodes: SilentNodes = dict
-    # These are functions because only a pass during a loss grace needs them.
     capacity: Callable[[int], int] = lambda _: 0
-    is_stack_rollback: Callable[[], bool] = lambda: False
 
     def for_replacement(self, task: Task | None) -> "ServiceContext":
         """Return the context for the next task in the slot of `task`.

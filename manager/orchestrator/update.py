@@ -63,7 +63,12 @@ from manager.orchestrator.reconcile_state import (
 from manager.specs import defaults, update_order
 from manager.specs.defaults import UpdateRules
 from manager.specs.outdated_tasks import is_task_outdated
-from manager.specs.revisions import FAILED_UPDATE, rollback_spec, with_new_revision
+from manager.specs.revisions import (
+    FAILED_UPDATE,
+    current_revision,
+    rollback_spec,
+    with_new_revision,
+)
 from manager.store.view import View
 
 # A new task that is not running after this time usually counts as failed (see `_is_overdue`). The
@@ -295,9 +300,9 @@ def _replace_next(
 def _stop_guard(context: ServiceContext, task_plan: TaskPlan) -> node_waits.StopGuard:
     service = context.service
     is_rolling = 0 < parallelism(service) < defaults.replicas(service.spec)
-    return node_waits.StopGuard(
-        context, task_plan, is_rolling=is_rolling, is_rollback=is_rolling_back(service)
-    )
+    # The rollback of a stack is an ordinary update, apart from its cause.
+    is_rollback = is_rolling_back(service) or current_revision(service).cause == "rollback"
+    return node_waits.StopGuard(context, task_plan, is_rolling=is_rolling, is_rollback=is_rollback)
 
 
 def _leave_out_lost(context: ServiceContext, task_plan: TaskPlan, slots: list[Slot]) -> list[Slot]:
