@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from cli.client.client import Client
 from cli.client.errors import ApiError, CliError, MalformedResponse
-from cli.machines import host_setup, upgrade_plan
+from cli.machines import host_setup, moved_tasks, restart_hold, upgrade_plan
 from cli.machines.machine_facts import MachineFacts, gather_facts
 from cli.machines.release_packages import ReleasePackages, build_command
 from cli.machines.ssh_session import SshSession
@@ -65,6 +65,7 @@ class NodeUpgrader:
         self._swarm: dict[str, Any] = {}  # the cluster when the plan was made
         self._unlock_key = ""
         self._backup: Path | None = None
+        self._places = moved_tasks.TaskPlaces()
 
     def examine(self, login: SshSession) -> None:
         facts = gather_facts(login)
@@ -112,6 +113,7 @@ class NodeUpgrader:
                 self._options.packages.get(release, arch)
         if self._changes_managers:
             self._back_up()
+        self._name_moved_tasks()  # the first call only notes where they are
         # An interrupted run may have left a node behind. No other is restarted before it is back.
         for member in upgrade_plan.in_order(self._members[id] for id in self._machines):
             is_due = any(member.id in step.ids for step in self._steps[:2])
@@ -306,6 +308,7 @@ class NodeUpgrader:
                 try:
                     self._wait(partial(self._check_node, id, member.release))
                 except CliError as error:
+                    self._name_moved_tasks()
                     message = self._stop_message(member, before, member.release, error)
                     raise CliError(message) from error
 
@@ -316,15 +319,44 @@ class NodeUpgrader:
         try:
             if is_older(before, release):
                 self._say(f"{member.name}: installing {release}")
+                self._hold_tasks(member, before)
                 self._install(login, self._options.packages.get(release, facts.arch).data, release)
             self._say(f"{member.name}: waiting for its node")
             self._wait(lambda: self._check_daemon(login, release))
             self._wait(lambda: self._check_node(member.id, release))
         except CliError as error:
+            restart_hold.end(login)
+            self._name_moved_tasks()
             raise CliError(self._stop_message(member, before, release, error)) from error
+        restart_hold.end(login)  # not after Ctrl-C, because the installation goes on then
         self._returned[member.id] = before
         self._members[member.id] = member._replace(release=release)
         self._say(f"{member.name}: is ready with {release}")
+        self._name_moved_tasks()
+
+    def _hold_tasks(self, member: Member, installed: str) -> None:
+        if is_older(installed, restart_hold.FIRST_RELEASE):
+            return
+        login = self._machines[member.id].login
+        unlock_key = self._unlock_key if member.is_manager else ""
+        try:
+            restart_hold.begin(login, self._options.timeout_s, unlock_key)
+        except _NO_ANSWER as error:  # the new package may be what repairs this machine
+            self._say(f"warning: the tasks of {member.name} may move if it returns late: {error}")
+
+    def _fetch_tasks(self) -> Any:
+        return self._ask(lambda manager: manager.get("/tasks", filters=moved_tasks.WANTED))
+
+    def _name_moved_tasks(self) -> None:
+        try:
+            tasks = self._wait(self._fetch_tasks, _RESTART_S)
+        except CliError as error:
+            self._say(f"warning: cannot tell whether tasks have moved: {error}")
+            return
+        names = {id: member.name for id, member in self._members.items()}
+        for task in self._places.update(tasks):
+            old, new = (names.get(id, id) for id in (task.source, task.destination))
+            self._say(f"warning: {task.name} has moved from {old} to {new}")
 
     def _install(self, login: SshSession, package: bytes, release: str) -> None:
         host_setup.install(login, package, (), (), self._say)
@@ -357,6 +389,7 @@ class NodeUpgrader:
         lines = [
             f"{member.name} has not returned with {release}: {error}",
             "The upgrade has stopped here, and no further node was changed.",
+            f"While {member.name} stays away, its tasks are replaced as those of a lost node.",
             f"The way on: mend the cause, which `{_SEE_LOG}` on {login.name} may show. Then run "
             "this command again.",
         ]

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import time
 from pathlib import Path
 
 import pytest
@@ -88,6 +89,35 @@ def test_three_locked_managers_and_a_worker_keep_answering_through_ctrl_c(upgrad
     assert backups(laptop) == made
     upgrade.finish()
     assert not m1.api.get("/swarm")["Spec"].get("Labels")
+
+
+def test_a_slow_restart_moves_no_task_under_the_last_release_even_after_ctrl_c(
+    upgrade: Upgrade,
+) -> None:
+    laptop = start(upgrade, release.LAST, machines=3, managers=3)
+    upgrade.serve(replicas=3)
+    upgrade.shoal(upgrade.manager, "swarm", "update", "--autolock=true")
+    slow, _, leader = upgrade.documented_order()
+    words = ("-H", f"ssh://root@{leader.ip}", *UPGRADE, f"free@{slow.ip}")
+    tasks = upgrade.tasks()
+
+    def has_announcer() -> bool:
+        return "shoal-restart-announcer" in slow.exec("ps", "-eww", "-o", "args")
+
+    (slow.directory / "slow").touch()
+    with laptop.start(*words) as process:
+        wait_until(lambda: installations(upgrade), "it installs", 120)
+        os.killpg(process.pid, signal.SIGINT)
+        assert "may move" not in process.stdout.read()
+    time.sleep(30)  # without the hold, its tasks are replaced after 20 s
+    assert leader.api.get(f"/nodes/{slow.name}")["Status"]["State"] == "ready"
+    assert has_announcer()
+    (slow.directory / "slow").unlink()
+    said = laptop.shoal(*words)
+    assert f"{slow.name}: is ready with {VERSION}" in said
+    assert "moved" not in said
+    assert upgrade.tasks() == tasks
+    wait_until(lambda: not has_announcer(), "the hold ends", 30)
 
 
 def test_it_stops_at_a_manager_that_does_not_return_and_goes_on_from_there(

@@ -73,6 +73,7 @@ def upgrade(
     """
     # Imported here, because the other commands of `shoal node` should start quickly.
     from cli.client.ssh import parse_ssh_url
+    from cli.machines import restart_hold
     from cli.machines.release_packages import ReleasePackages, find_clone
     from cli.machines.ssh_session import SshSession
     from cli.machines.upgrader import NodeUpgrader, UpgradeOptions
@@ -113,8 +114,9 @@ def upgrade(
             upgrader.apply()
         except KeyboardInterrupt:
             click.echo(
-                "\nInterrupted. An installation that has begun ends by itself. Run this command "
-                "again to continue.",
+                "\nInterrupted. An installation that has begun ends by itself, and its node keeps "
+                f"its tasks if it is back within {restart_hold.limit_s(options.timeout_s):g} s. "
+                "Run this command again to continue.",
                 err=True,
             )
             raise

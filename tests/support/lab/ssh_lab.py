@@ -44,7 +44,8 @@ fi
 until [ -S {socket} ]; do sleep 0.05; done
 """
 # For a machine that has Shoal. The link `release` leads to the installed code, in a directory that
-# is named after it. While the file `broken` exists, no daemon starts.
+# is named after it. While the file `broken` exists, no daemon starts. While `slow` exists, its
+# start waits.
 _APT_UPGRADE = """[ "$1" = install ] || exit 0
 for last; do :; done
 new=$(dpkg-deb --field "$last" Version)
@@ -63,6 +64,7 @@ if runs; then
     while runs; do sleep 0.05; done
 fi
 [ ! -e {home}/broken ] || {{ echo "Job for shoald.service failed"; exit 1; }}
+while [ -e {home}/slow ]; do sleep 0.05; done
 cd -P {home}/release
 setsid --fork sh -c 'echo $$ >{home}/daemon.pid; exec "$@"' sh {daemon} >>{home}/daemon.log 2>&1
 until shoal version >/dev/null 2>&1; do sleep 0.2; done
@@ -201,6 +203,7 @@ def preinstall(machine: Machine, releases: Path, release: str) -> None:
         "systemctl": _SYSTEMCTL_UPGRADE.format(home=home, daemon=daemon),
         "dpkg-query": f"printf 'shoal\\t%s\\n' $(basename $(readlink {home}/release))",
         "shoal": f"cd -P {home}/release && {shoal}",
+        "python": f'PYTHONPATH=$(readlink {home}/release) exec {sys.executable} "$@"',
     }
     _write(home / "bin", {name: f"#!/bin/sh\n{text}\n" for name, text in programs.items()}, 0o755)
     machine.start_daemon(code=releases / release)

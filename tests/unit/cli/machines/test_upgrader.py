@@ -2,11 +2,12 @@
 
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from cli.client.errors import CliError
-from cli.machines import upgrade_plan, upgrader
+from cli.machines import restart_hold, upgrade_plan, upgrader
 from cli.machines.machine_facts import MachineFacts
 from cli.machines.upgrade_plan import Member
 from common.release_versions import FLOOR
@@ -25,7 +26,8 @@ class Cluster(upgrader.NodeUpgrader):
             get=lambda *_: SimpleNamespace(data=b""),
         )
         options = upgrader.UpgradeOptions(packages, Path(), timeout_s=0, shows_key=False)
-        super().__init__(options=options, client=None, say=lambda _: None)
+        self.said: list[str] = []
+        super().__init__(options=options, client=None, say=self.said.append)
         self.nodes = {member.id: member for member in members}
         self.dies = dies
         self.installed: list[str] = []
@@ -57,7 +59,16 @@ class Cluster(upgrader.NodeUpgrader):
         return found
 
     def _ask(self, request):
-        return {"Release": FLOOR, "Spec": {}}
+        spec = {"EncryptionConfig": {"AutoLockManagers": True}}
+        return {"Release": FLOOR, "Spec": spec, "UnlockKey": "key"}
+
+    def _fetch_tasks(self):
+        """The first replica leaves m2 during its restart."""
+        places = {1: "m3" if "m2" in self.installed else "m2", 2: "m2"}
+        return [
+            {"ServiceID": "s", "Slot": n, "NodeID": at, "Name": f"db.{n}.t", "CreatedAt": ""}
+            for n, at in places.items()
+        ]
 
     def _install(self, login, package, release):
         self.installed.append(login.name)
@@ -74,6 +85,14 @@ def suitable_machines(monkeypatch):
     monkeypatch.setattr(upgrade_plan, "system_blockers", lambda _: ())
 
 
+@pytest.fixture(autouse=True)
+def holds(monkeypatch):
+    calls = []
+    monkeypatch.setattr(restart_hold, "begin", lambda at, _, key: calls.append((at.name, key)))
+    monkeypatch.setattr(restart_hold, "end", lambda at: calls.append((at.name, "ended")))
+    return calls
+
+
 def node(name, release=FLOOR, **more):
     return Member(name, name, name, release, **more)
 
@@ -86,6 +105,28 @@ def test_followers_come_before_the_leader():
     cluster = Cluster(*managers())
     cluster.run()
     assert cluster.installed == ["m2", "m3", "m1"]
+
+
+def test_each_node_is_held_in_turn_and_no_worker_gets_the_unlock_key(holds):
+    Cluster(managers()[0], node("w1")).run()
+    assert holds == [("m1", "key"), ("m1", "ended"), ("w1", ""), ("w1", "ended")]
+
+
+@pytest.mark.parametrize(
+    ("error", "last"), [(CliError("x"), "ended"), (KeyboardInterrupt(), "key")]
+)
+def test_a_failure_ends_the_hold_but_ctrl_c_does_not(holds, error, last):
+    cluster = Cluster(*managers())
+    cluster._install = Mock(side_effect=error)
+    with pytest.raises(type(error)):
+        cluster.run()
+    assert holds[-1] == ("m2", last)
+
+
+def test_a_task_that_has_moved_is_named_once():
+    cluster = Cluster(*managers())
+    cluster.run()
+    assert [s for s in cluster.said if "moved" in s] == ["warning: db.1 has moved from m2 to m3"]
 
 
 def test_a_manager_that_fails_after_its_return_stops_the_upgrade():
