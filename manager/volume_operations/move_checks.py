@@ -28,6 +28,8 @@ from manager.volume_operations import change_state, move_plan
 from manager.volume_operations.change_types import Change, Move
 from manager.volume_rules import consumers, homes, record_updates, records
 
+PlannedChange = tuple[Sequence[Service], Change]
+
 
 async def check_placement(
     planner: Planner,
@@ -37,22 +39,28 @@ async def check_placement(
     new: Node,
     now: dt.datetime,
     emptied: Mapping[str, bool] | None = None,
+    earlier: Sequence[PlannedChange] = (),
 ) -> None:
     """Raise Conflict if the scheduler would not place `services` on the new node.
 
-    For `emptied`, see `PreparedChange`.
+    For `emptied`, see `PreparedChange`. The changes in `earlier` need their room, too.
     """
     for service in services:
         move_plan.check_constraints(service, old, new)
 
-    def write(tx: Tx) -> None:
-        calm = [replace(service, update_status=None) for service in services]
-        for service in calm:
-            change_state.stop_tasks(tx, service, change)
-        record_updates.start_empty(tx, emptied or {}, old.id)
-        move_plan.repin_services(tx, calm, change, now)
+    changes = [*earlier, (services, change)]
 
-    names = {service.spec.name for service in services}
+    def write(tx: Tx) -> None:
+        for users, each in changes:
+            calm = [replace(service, update_status=None) for service in users]
+            for service in calm:
+                change_state.stop_tasks(tx, service, each)
+            record_updates.start_empty(tx, emptied or {}, old.id)
+            move_plan.repin_services(tx, calm, each, now)
+
+    # If the room is not enough for all that go there, the scheduler may leave out any of them.
+    arriving = (users for users, each in changes if each.destination == change.destination)
+    names = {service.spec.name for users in arriving for service in users}
     # If the simulation takes too long, skip this check
     with contextlib.suppress(Unavailable):
         for step in (await planner.plan(write)).steps if services else ():

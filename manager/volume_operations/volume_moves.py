@@ -245,10 +245,11 @@ class VolumeMoves:
         old: Node,
         new: Node,
         emptied: dict[str, bool] | None = None,
+        earlier: Sequence[move_checks.PlannedChange] = (),
     ) -> None:
         """Raise Conflict if the scheduler would not place `services` on the new node."""
         await move_checks.check_placement(
-            self.planner, services, change, old, new, self._clock.now(), emptied
+            self.planner, services, change, old, new, self._clock.now(), emptied, earlier
         )
 
     async def _copy(self, move: Move, new: Node, total: int) -> AsyncGenerator[Progress, None]:

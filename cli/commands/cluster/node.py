@@ -12,6 +12,7 @@ import click
 from cli.client.client import Client
 from cli.client.errors import ApiError, CliError
 from cli.client.status_reasons import node_reason_code
+from cli.commands.cluster import drain_moves
 from cli.commands.lazy_loading import LazyCommands
 from cli.flags import flag_types
 from cli.flags.flag_types import DURATION
@@ -161,6 +162,12 @@ def update(
 @node.command()
 @click.option("--wait", is_flag=True, help="Wait until the tasks run on other nodes.")
 @click.option(
+    "--move-volumes",
+    is_flag=True,
+    help="First move the volumes of the services that run only on NODE; each of them stops while "
+    "its files are copied. Implies --wait.",
+)
+@click.option(
     "--timeout",
     type=DURATION,
     help="With --wait: stop waiting after this time, with exit code 1, while the tasks continue "
@@ -169,22 +176,36 @@ def update(
 @dry_run_option
 @click.argument("ref", metavar="NODE")
 @pass_client
-def drain(client: Client, wait: bool, timeout: int | None, dry_run: str | None, ref: str) -> None:
+def drain(
+    client: Client,
+    wait: bool,
+    move_volumes: bool,
+    timeout: int | None,
+    dry_run: str | None,
+    ref: str,
+) -> None:
     """Move the tasks of NODE to other nodes, and place none on it.
 
     A task that may run twice stops once its successor runs. Running jobs finish first. The proxy
     stays, so routes keep answering at NODE.
 
-    Volumes stay on NODE. Warnings name the services that will wait for them, or start without them.
+    Without --move-volumes, volumes stay on NODE. Warnings then name the services that will wait for
+    them or start without them, and the moves that end the wait.
     """
     found = _find(client, ref)
     drained = {"Availability": "drain"}
+    moves = None
+    if move_volumes:
+        moves = drain_moves.fetch_checked(client, found["ID"])
+        if not dry_run:  # before the drain, so that each service runs until its own move
+            drain_moves.carry_out(client, moves, found["ID"])
+        found = _find(client, found["ID"])
     if dry_run:
-        _show_plan(client, found, found["Spec"] | drained, dry_run)
+        _show_plan(client, found, found["Spec"] | drained, dry_run, moves)
         return
     waiting = _change(client, found, drained, drains=True)
     click.echo(ref)
-    if wait:
+    if wait or move_volumes:
         timeout_s = None if timeout is None else timeout / 1e9
         wait_drained(client, found["ID"], timeout_s, waiting=waiting)
 
@@ -279,10 +300,17 @@ def _find(client: Client, ref: str) -> Any:
     return client.get(f"/nodes/{ref}")
 
 
-def _show_plan(client: Client, found: Node, spec: dict[str, Any], output: str) -> None:
+def _show_plan(
+    client: Client,
+    found: Node,
+    spec: dict[str, Any],
+    output: str,
+    moves: list[drain_moves.DrainMove] | None = None,
+) -> None:
     """Show how the node's new spec would affect tasks.
 
-    If the spec drains the node, also show which volumes would stay on it.
+    If the spec drains the node, also show which volumes would stay on it. `moves` are those of
+    --move-volumes.
     """
     path, version = f"/nodes/{found['ID']}/update", found["Version"]["Index"]
     plan = client.post(path, spec, version=version, dryRun=True)
@@ -296,11 +324,15 @@ def _show_plan(client: Client, found: Node, spec: dict[str, Any], output: str) -
         show_plan(plan, output)
         click.echo(f"Warning: the local volumes of {name} are unknown: {error}", err=True)
         return
+    planned = moves or (drain_moves.fetch_advice(client, found["ID"]) if volumes else [])
     if output == "json":
-        show_plan(plan | {"LocalVolumes": volumes}, output)
-        return
-    show_plan(plan, output)
-    show_remaining_volumes(volumes, name)
+        show_plan(plan | {"LocalVolumes": volumes, "VolumeMoves": planned}, output)
+    elif moves:
+        drain_moves.show_planned(moves)
+        show_plan(plan, output)
+    else:
+        show_plan(plan, output)
+        show_remaining_volumes(volumes, name, planned)
 
 
 def _with_newest(client: Client, found: Node, change: Callable[[Node], T]) -> T:
@@ -335,14 +367,21 @@ def _apply(client: Client, found: Node, spec: dict[str, Any], *, drains: bool = 
             raise
         # The change itself may still work, and may be urgent.
         click.echo(f"Warning: the effect on tasks is unknown: {error}", err=True)
-    if drains:
-        name = _hostname(found) or found["ID"]
-        try:
-            note_remaining_volumes(client, found["ID"], name)
-        except ApiError as error:
-            click.echo(f"Warning: the local volumes of {name} are unknown: {error}", err=True)
     client.post(path, spec, version=version)
+    if drains:  # only now, so that planning the moves does not delay an urgent drain
+        _explain_volumes(client, found, has_waiting=bool(waiting))
     return waiting
+
+
+def _explain_volumes(client: Client, found: Node, *, has_waiting: bool) -> None:
+    name = _hostname(found) or found["ID"]
+    moves = drain_moves.fetch_advice(client, found["ID"]) if has_waiting else []
+    try:
+        note_remaining_volumes(client, found["ID"], name, with_remedy=not moves)
+    except CliError as error:
+        click.echo(f"Warning: the local volumes of {name} are unknown: {error}", err=True)
+    if moves:
+        drain_moves.advise(moves, name)
 
 
 def _hostname(item: Node) -> str:

@@ -1,5 +1,6 @@
 """Shows the local volumes that stay on a node that is drained or leaves its cluster."""
 
+from collections.abc import Iterable
 from typing import Any
 
 import click
@@ -13,13 +14,16 @@ _SERVICE = "com.docker.swarm.service.name"
 _HEADINGS = ("VOLUME", "SIZE", "USED BY", "TO MOVE IT")
 
 
-def show_remaining_volumes(volumes: list[dict[str, Any]], node: str) -> None:
+def show_remaining_volumes(
+    volumes: list[dict[str, Any]], node: str, moves: Iterable[dict[str, Any]] = ()
+) -> None:
     """Print the local volumes of `node`, because draining moves tasks, but not their files."""
     if not volumes:
         click.echo(f"No local volume stays on {node}")
         return
     click.echo(f"\nDraining moves no files. These local volumes stay on {node}:")
-    rows = [_row(volume) for volume in volumes]
+    planned = {name: move for move in moves for name in move["Volumes"]}
+    rows = [_row(volume, planned.get(volume["Name"])) for volume in volumes]
     fmt.show_list(_HEADINGS, rows, (), quiet=False, output="table", below=("TO MOVE IT", "USED BY"))
 
 
@@ -35,7 +39,7 @@ def is_unknown_api_path(error: ApiError) -> bool:
     return error.reason is Reason.UNKNOWN_ROUTE
 
 
-def note_remaining_volumes(client: Client, node_id: str, node: str) -> None:
+def note_remaining_volumes(client: Client, node_id: str, node: str, *, with_remedy: bool) -> None:
     """Name the volumes of a node that is drained.
 
     Unlike `show_remaining_volumes`, this measures nothing.
@@ -49,10 +53,8 @@ def note_remaining_volumes(client: Client, node_id: str, node: str) -> None:
     ]
     if names:
         text = f"draining moves no files. These volumes stay on {node}: {fmt.truncated_list(names)}"
-        click.echo(
-            f"Note: {fmt.replace_control_chars(text)}. To move one: shoal volume move VOLUME NODE",
-            err=True,
-        )
+        remedy = ". To move one: shoal volume move VOLUME NODE" if with_remedy else ""
+        click.echo(f"Note: {fmt.replace_control_chars(text)}{remedy}", err=True)
 
 
 def warn_before_leave(client: Client) -> None:
@@ -88,13 +90,17 @@ def _is_leftover(volume: dict[str, Any]) -> bool:
     return bool(original_volume_name(volume["Name"])) and not volume["Services"]
 
 
-def _row(volume: dict[str, Any]) -> tuple[str, ...]:
+def _row(volume: dict[str, Any], move: dict[str, Any] | None) -> tuple[str, ...]:
     size = fmt.human_size(volume["Size"]) if volume["Size"] >= 0 else "unknown"
     users = ", ".join((*volume["Services"], *(f"container {c}" for c in volume["Containers"])))
     obstacle = volume["Obstacle"]
     remedy = (
         f"copy it by hand: {obstacle}" if obstacle else f"shoal volume move {volume['Name']} NODE"
     )
+    if move is not None and not obstacle:
+        first = move["Volumes"][0]
+        own = move.get("Command") or move["Obstacle"]
+        remedy = own if volume["Name"] == first else f"it moves with {first}"
     if _is_leftover(volume):
         remedy = "no need: a move or a restore has left this old copy"
     return volume["Name"], size, users or "-", remedy

@@ -74,7 +74,7 @@ _ADMIN = """
     GET /shoal/backups/silent-homes, GET /shoal/nodes/{id}/recover, POST /shoal/nodes/{id}/recover,
     POST /shoal/nodes/{id}/fence,
     POST /nodes/{id}/update, POST /nodes/{id}/rebalance, GET /shoal/nodes/{id}/volumes,
-    GET /shoal/nodes/{id}/drain,
+    GET /shoal/nodes/{id}/drain, GET /shoal/nodes/{id}/moves,
     POST /shoal/network/probe, POST /shoal/certificates/{host}/renew,
     POST /shoal/acme/enable, POST /shoal/acme/disable, GET /images/search,
     POST /images/{name:.+}/push, POST /containers/prune, POST /images/prune, POST /volumes/prune,

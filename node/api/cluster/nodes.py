@@ -60,6 +60,7 @@ class NodeRoutes:
             Route("POST", "/nodes/{id}/rebalance", self.rebalance, on_leader=True),
             Route("GET", "/shoal/nodes/{id}/volumes", self.list_volumes, on_leader=True),
             Route("GET", "/shoal/nodes/{id}/drain", self.list_drain_waits, on_leader=True),
+            Route("GET", "/shoal/nodes/{id}/moves", self.plan_moves, on_leader=True, endless=True),
             Route("POST", "/shoal/nodes/{id}/fence", self.fence, endless=True),
             Route("POST", "/shoal/nodes/paths", self.check_host_paths, on_leader=True),
             Route("POST", "/shoal/network/probe", self.probe_overlay, on_leader=True),
@@ -107,12 +108,38 @@ class NodeRoutes:
         return json_response(found)
 
     async def list_drain_waits(self, request: web.Request) -> web.StreamResponse:
-        """List why members of groups stay on a drained node."""
+        """List why members of groups stay on a drained node, and with `silent`, silent nodes."""
         from manager.queries.group_majority import drain_waits  # only managers need it
+        from manager.queries.nodes import hostname_or_id
 
         manager = leading_manager(self._daemon)
         node = manager.api.nodes.get(request.match_info["id"])
-        return json_response(drain_waits(manager.store.view(), node.id))
+        view = manager.store.view()
+        waits = drain_waits(view, node.id)
+        if params.flag(request, "silent"):
+            waits += sorted(
+                f"node {hostname_or_id(silent)} is silent; tasks that depend on it move when it "
+                "answers or is marked down"
+                for id in manager.dispatcher.silent_nodes()
+                if (silent := view.get(Node, id)) is not None
+            )
+        return json_response(waits)
+
+    async def plan_moves(self, request: web.Request) -> web.StreamResponse:
+        """List the moves of volumes that keep the node's services running through a drain.
+
+        With `check`, the nodes also examine the files and their free space.
+        """
+        from manager.volume_operations.drain_moves import DrainMovePlanner  # only managers need it
+
+        manager = leading_manager(self._daemon)
+        planner = DrainMovePlanner(
+            manager.store.view(),
+            manager.leader_components.volume_moves,
+            manager.api.nodes.get(request.match_info["id"]),
+            manager.dispatcher.silent_nodes(),
+        )
+        return json_response(await planner.plan(asks_nodes=params.strict_flag(request, "check")))
 
     async def fence(self, request: web.Request) -> web.StreamResponse:
         """Stop the tasks that mount a `volume` for good. Only this node answers, without a leader.

@@ -109,7 +109,7 @@ def test_a_volume_moves_with_its_service(cluster):
     wait_until(lambda: runs_on(manager) == ["m2"], "db runs", 30)
 
     plan = shoal(manager, "node", "drain", "--dry-run", "m2")
-    assert "shoal volume move data NODE" in plan
+    assert "shoal volume move data m1" in plan or "shoal volume move data m3" in plan
     assert "db" in plan.partition("stay on m2")[2]
 
     moving = start(manager, "volume", "move", "data", "m3")

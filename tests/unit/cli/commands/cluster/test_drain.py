@@ -91,6 +91,7 @@ def run(patch: pytest.MonkeyPatch, *words: str, **other: Any) -> tuple[Result, l
         "update": {"Steps": STEPS},
         "volumes": {"Volumes": COPIES},
         "drain": [],
+        "moves": ApiError(404, "page not found"),  # as from a leader of 0.7.0
         "tasks": [task],
         "wanted": [db_task(2, "pending", WAITS)],
         "services": [{"ID": "d", "Spec": {"Name": "db"}}],
@@ -131,6 +132,12 @@ def test_a_drain_does_not_end_with_drained_while_a_service_waits(
     """The plan of a repeated drain is empty, and the scheduler may not have seen a new task yet."""
     result, _ = run(monkeypatch, "node", "drain", "--wait", "m3", **unaware)
     assert result.stdout.endswith("drained, but db waits; see: shoal why\n")
+
+
+def test_an_older_leader_moves_no_volumes_and_drains_nothing(monkeypatch) -> None:
+    result, changes = run(monkeypatch, "node", "drain", "--move-volumes", "m3")
+    assert (result.exit_code, changes) == (1, [])
+    assert "needs managers with 0.8.0" in f"{result.stderr}{result.exception}"
 
 
 def test_a_drain_works_without_its_plan(monkeypatch: pytest.MonkeyPatch) -> None:

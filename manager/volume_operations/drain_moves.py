@@ -1,0 +1,197 @@
+"""Plans the moves of volumes after which each service of a node can run on another one."""
+
+import contextlib
+import shlex
+from collections import Counter
+from collections.abc import Container, Iterator
+from graphlib import CycleError, TopologicalSorter
+
+import msgspec
+
+from common.errors import Conflict, ShoalError, describe_error
+from common.model.base import Model
+from common.model.node import Node
+from common.model.service import CompanionVolume, Service
+from common.model.task import Task
+from common.model.volume import is_bind_record_name
+from manager.orchestrator import dependencies
+from manager.orchestrator.reconcile_state import should_run
+from manager.queries.nodes import hostname_or_id, unique_name_or_id
+from manager.specs.local_volumes import bind_record_names
+from manager.store.view import View
+from manager.volume_operations import move_checks, move_plan
+from manager.volume_operations.change_types import Move
+from manager.volume_operations.volume_moves import VolumeMoves
+from manager.volume_rules import homes, records, sharing
+from manager.volume_rules.sharing import SharingMode
+
+SIMULATED_MAX = 10  # destinations for one group, because each needs a dry run of the scheduler
+
+
+class DrainMove(Model, frozen=True, kw_only=True):
+    """One move, as the API shows it. It has a destination and a command, or else an obstacle."""
+
+    volumes: tuple[str, ...]  # the move of the first takes the others along
+    services: tuple[str, ...]
+    to_node: str = ""
+    command: str = ""
+    obstacle: str = ""
+
+
+class _Group(msgspec.Struct, frozen=True):
+    volumes: tuple[str, ...]
+    services: tuple[Service, ...]
+    is_of_one_slot: bool
+
+
+class DrainMovePlanner:
+    """Plans for one drain. Each move counts with the room that the earlier ones take."""
+
+    def __init__(
+        self, view: View, moves: VolumeMoves, source: Node, silent: Container[str]
+    ) -> None:
+        """`silent` has the ids of the nodes that do not answer, although they are not down."""
+        self._view = view
+        self._moves = moves
+        self._source = source
+        self._silent = silent
+        self._planned: list[move_checks.PlannedChange] = []
+        self._load = Counter(task.node_id for task in view.all(Task) if should_run(task))
+
+    async def plan(self, *, asks_nodes: bool) -> list[DrainMove]:
+        """Return the moves in their order. `asks_nodes` adds the slow checks of files and disks."""
+        found = []
+        for group in _dependencies_first(self._view, _groups(self._view, self._source)):
+            names = tuple(sorted(service.spec.name for service in group.services))
+            move = DrainMove(volumes=group.volumes, services=names)
+            try:
+                node = await self._choose(group, asks_nodes=asks_nodes)
+            except Conflict as error:
+                found.append(msgspec.structs.replace(move, obstacle=str(error)))
+            else:
+                name = unique_name_or_id(self._view, node.id)
+                command = _command(self._view, group.volumes[0], self._source, name)
+                found.append(msgspec.structs.replace(move, to_node=name, command=command))
+        return found
+
+    async def _choose(self, group: _Group, *, asks_nodes: bool) -> Node:
+        """Return the node with the fewest tasks that can take `group`. Raises Conflict."""
+        _check_source(self._view, group, self._source)
+        suitable, unsuitable, refusals = [], [], []
+        for node in sorted(self._others(), key=lambda n: (self._load[n.id], hostname_or_id(n))):
+            try:
+                _check_destination(self._view, group, self._source, node)
+                suitable.append(node)
+            except Conflict as error:
+                unsuitable.append(str(error))
+        for node in suitable[:SIMULATED_MAX]:
+            move = _simulated_move(group, self._source, node)
+            try:
+                await self._moves.check_placement(
+                    group.services, move, self._source, node, earlier=self._planned
+                )
+                if asks_nodes:
+                    await self._moves.prepare(group.volumes[0], node.id, self._source.id)
+            except ShoalError as error:
+                refusals.append(describe_error(error))
+                continue
+            self._planned.append((group.services, move))
+            self._load[node.id] += len(group.services)
+            return node
+        raise Conflict([*refusals, *unsuitable, "no other node is ready and active"][0])
+
+    def _others(self) -> Iterator[Node]:
+        for node in self._view.find(Node):
+            if node.id != self._source.id and node.id not in self._silent:
+                with contextlib.suppress(Conflict):
+                    move_plan.check_node_usable(node, is_new=True)
+                    yield node
+
+
+def _groups(view: View, source: Node) -> list[_Group]:
+    groups: list[_Group] = []
+    for volume in sorted(set(_needed_volumes(view, source))):
+        if not any(volume in group.volumes for group in groups):
+            found = move_plan.find_move_group(view, volume, source)
+            others = (one.name for one in found.volumes if move_plan.is_movable(one))
+            new = _Group((volume, *others), found.services, found.is_of_one_slot)
+            # A volume that all replicas share also takes those of single replicas along.
+            groups = [*(group for group in groups if group.volumes[0] not in new.volumes), new]
+    return groups
+
+
+def _needed_volumes(view: View, source: Node) -> Iterator[str]:
+    """Yield the volumes with their home on `source` whose services have no task elsewhere.
+
+    Replicas with files on several nodes stay apart: a move would put two of them on one machine.
+    """
+    there = (record.id for record in records.list_on_node(view, source.id))
+    users = (one for name in there for one in move_plan.services_using(view, name, source))
+    for service in {one.id: one for one in users}.values():
+        tasks = [task for task in view.find(Task, service_id=service.id) if should_run(task)]
+        if any(task.node_id not in ("", source.id) for task in tasks):
+            continue
+        for slot in {task.slot for task in tasks} - {0}:
+            for at in homes.locate_all(view, service, slot):
+                mode = sharing.sharing_mode(view, service, records.get(view, at.volume))
+                is_at_home = at.node_id == source.id and mode is SharingMode.ONE
+                if is_at_home and not is_bind_record_name(at.volume):
+                    yield at.volume
+
+
+def _dependencies_first(view: View, groups: list[_Group]) -> list[_Group]:
+    """On a node that is drained already, a service starts only after its database has moved."""
+    order = TopologicalSorter[int](dict.fromkeys(range(len(groups)), ()))
+    for first, group in enumerate(groups):
+        reached = list(group.services)
+        for service in reached:
+            reached += [one for one in dependencies.dependents(view, service) if one not in reached]
+        dependents = reached[len(group.services) :]
+        for later, other in enumerate(groups):
+            if any(service in dependents for service in other.services):
+                order.add(later, first)
+    try:
+        return [groups[index] for index in order.static_order()]
+    except CycleError:
+        return groups
+
+
+def _check_source(view: View, group: _Group, source: Node) -> None:
+    move_plan.check_node_usable(source, is_new=False)
+    for name in group.volumes:
+        move_checks.check_source_unambiguous(view, name, source)
+        users = move_plan.services_using(view, name, source)
+        move_plan.check_services_movable(view, users, name, source)
+    for service in group.services:
+        if paths := bind_record_names(service):
+            raise Conflict(
+                f"service {service.spec.name} also writes to the bind mount "
+                f"{paths[0].partition(':')[2]}; copy that yourself, and run: "
+                f"{_command(view, group.volumes[0], source, 'NODE')}"
+            )
+
+
+def _check_destination(view: View, group: _Group, source: Node, node: Node) -> None:
+    for service in group.services:
+        move_plan.check_constraints(service, source, node)
+    for name in group.volumes:
+        if any(c.node_id == node.id for c in records.existing_copies(records.get(view, name))):
+            raise Conflict(
+                f"node {hostname_or_id(node)} has a volume {name} already; see: shoal volume homes"
+            )
+
+
+def _simulated_move(group: _Group, source: Node, destination: Node) -> Move:
+    return Move(
+        id="planned",
+        source=source.id,
+        destination=destination.id,
+        volumes=tuple(CompanionVolume(name=name, old_name="") for name in group.volumes),
+        is_of_one_slot=group.is_of_one_slot,
+    )
+
+
+def _command(view: View, volume: str, source: Node, destination: str) -> str:
+    is_unique = len(records.existing_copies(records.get(view, volume))) == 1
+    flags = () if is_unique else ("--from", unique_name_or_id(view, source.id))
+    return shlex.join(("shoal", "volume", "move", *flags, volume, destination))

@@ -1,0 +1,132 @@
+"""A drain names the moves that keep its services running, and `--move-volumes` carries them out."""
+
+import re
+
+import pytest
+
+from tests.sim.cluster.steps import deploy, output_of, placing_on
+from tests.support.cluster.cluster import simulated_cluster
+from tests.support.cluster.queries import only_process, runs_on
+
+HEALTHY = {"test": ["CMD", "true"], "interval": "1s"}
+SHOP = {
+    "db": {"image": "db", "volumes": ["rows:/data"], "healthcheck": HEALTHY},
+    "api": {
+        "image": "api",
+        "volumes": ["media:/data", "static:/static"],
+        "depends_on": {"db": {"condition": "service_healthy"}},
+    },
+    "front": {"image": "front", "volumes": ["static:/data"]},
+}
+
+
+async def deploy_on_w1(cluster, services):
+    mounts = (mount for one in services.values() for mount in one["volumes"])
+    volumes = {mount.partition(":")[0] for mount in mounts if mount[0] != "/"}
+    async with placing_on(cluster, "w1"):
+        await deploy(cluster, "a", services, volumes=sorted(volumes))
+    for name in services:
+        only_process(cluster, f"a_{name}").write("/data/owner", name)
+
+
+def places(cluster, services):
+    """Return the nodes of the services, all of which have to have their files."""
+    for name in services:
+        assert only_process(cluster, f"a_{name}").read("/data/owner") == name
+    return {node for name in services for node in runs_on(cluster, f"a_{name}")}
+
+
+def moves_in(output):
+    return re.findall(r"shoal (volume move \S+ \S+)", output)
+
+
+async def availability(cluster, node):
+    return (await output_of(cluster, "node inspect -f {{.Spec.Availability}}", node)).strip()
+
+
+async def test_the_printed_moves_work_and_one_command_moves_all_back():
+    async with simulated_cluster(workers=1) as cluster:
+        await deploy_on_w1(cluster, SHOP)
+        expected = ["volume move a_rows m1", "volume move a_media m1"]
+        plan = await output_of(cluster, "node drain --dry-run w1")
+        assert sorted(moves_in(plan)) == sorted(expected)
+        assert "it moves with a_media" in plan
+        plan = await output_of(cluster, "node drain --dry-run --move-volumes w1")
+        assert (moves_in(plan), places(cluster, SHOP)) == (expected, {"w1"})
+
+        assert moves_in(await output_of(cluster, "node drain --wait w1")) == expected
+        for line in expected:
+            await cluster.shoal(line)
+        assert places(cluster, SHOP) == {"m1"}
+
+        said = await output_of(cluster, "node drain --move-volumes m1", code=1)
+        assert "no other node is ready and active" in said
+        assert await availability(cluster, "m1") == "active"
+        await cluster.shoal("node activate w1")
+        said = await output_of(cluster, "node drain --move-volumes m1")
+        assert said.endswith("drained\n")
+        assert "Warning" not in said
+        assert places(cluster, SHOP) == {"w1"}
+        assert await availability(cluster, "m1") == "drain"
+
+
+async def test_nothing_moves_unless_there_is_room_for_all_groups_together():
+    large = {"image": "db", "deploy": {"resources": {"reservations": {"memory": "3G"}}}}
+    services = {name: large | {"volumes": [f"{name}:/data"]} for name in ("one", "two")}
+    async with simulated_cluster(workers=1) as cluster:
+        await deploy_on_w1(cluster, services)
+        await cluster.shoal("service create --name other --reserve-memory 3G web:1")
+        said = await output_of(cluster, "node drain --move-volumes w1", code=1)
+        assert re.search("a_two cannot move: .* cannot run on m1", said)
+        assert places(cluster, services) == {"w1"}
+
+
+@pytest.mark.release_check
+async def test_the_volumes_of_a_node_that_is_drained_already_move_with_those_of_images():
+    services = SHOP | {"queue": {"image": "queue", "volumes": ["/data"]}}
+    async with simulated_cluster(workers=2) as cluster:
+        await deploy_on_w1(cluster, services)
+        await cluster.shoal("node drain --wait w1")
+        await cluster.shoal("node drain --move-volumes w1")
+        assert places(cluster, services) == {"m1", "w2"}
+        await cluster.shoal("node drain --move-volumes w1")
+        for drained, next_one in (("w1", "w2"), ("w2", "m1"), ("m1", "w1")):
+            await cluster.shoal("node activate", drained)
+            await cluster.shoal("node drain --move-volumes", next_one)
+            assert next_one not in places(cluster, services)
+        await cluster.shoal("stack deploy a")
+
+
+@pytest.mark.release_check
+async def test_a_constraint_for_the_node_moves_along_and_others_choose_the_destination():
+    rules = {"pinned": "node.hostname==w1", "db": "node.role==worker"}
+    services = {
+        name: {
+            "image": "db",
+            "volumes": [f"{name}:/data"],
+            "deploy": {"placement": {"constraints": [rule]}},
+        }
+        for name, rule in rules.items()
+    }
+    async with simulated_cluster(workers=2) as cluster:
+        await deploy_on_w1(cluster, services)
+        plan = await output_of(cluster, "node drain --dry-run w1")
+        assert sorted(moves_in(plan)) == ["volume move a_db w2", "volume move a_pinned m1"]
+        assert "remove that constraint" in await output_of(cluster, "node drain --move-volumes w1")
+        assert places(cluster, services) == {"m1", "w2"}
+
+
+@pytest.mark.release_check
+async def test_spread_replicas_stay_apart_and_no_bind_mount_is_left_behind():
+    async with simulated_cluster(workers=1) as cluster:
+        cluster["w1"].make_directory("/srv/files")
+        await deploy_on_w1(
+            cluster, {"db": {"image": "db", "volumes": ["d:/data", "/srv/files:/f"]}}
+        )
+        mount = "--mount=src=kv-{{.Task.Slot}},dst=/data"
+        await cluster.shoal("service create --name kv --replicas 2", mount, "kv")
+        said = await output_of(cluster, "node drain --move-volumes w1", code=1)
+        assert "also writes to the bind mount /srv/files" in said
+        await cluster.shoal("service scale a_db=0")
+        assert "moving" not in await output_of(cluster, "node drain --move-volumes w1")
+        assert runs_on(cluster, "kv") == ["m1"]
