@@ -105,12 +105,14 @@ def wait_until(
     deadline.
 
     Without `period_s`, the pause between two calls grows from 20 to 100 ms, so that a long wait
-    takes little CPU time from the daemons.
+    takes little CPU time from the daemons. After a slow call, such as one that starts a command,
+    it grows to the duration of that call, at most 0.5 s.
     """
     began = time.monotonic()
     deadline_s *= patience()
     last: LabError | None = None
     while True:
+        called = time.monotonic()
         try:
             if condition():
                 return time.monotonic() - began
@@ -120,7 +122,8 @@ def wait_until(
         waited_s = time.monotonic() - began
         if waited_s > deadline_s:
             raise LabError(f"not within {deadline_s:g} s: {what}" + (f" ({last})" if last else ""))
-        time.sleep(min(max(0.02, waited_s / 10), 0.1) if period_s is None else period_s)
+        longest_s = min(max(0.1, time.monotonic() - called), 0.5)
+        time.sleep(min(max(0.02, waited_s / 10), longest_s) if period_s is None else period_s)
 
 
 def patience() -> float:

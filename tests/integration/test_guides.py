@@ -13,6 +13,7 @@ from lab import images, routes
 from lab.api import wait_until
 from lab.images import File
 from tests.support import manual, registry
+from tests.support.lab.matrices import split_cases
 
 pytestmark = [
     pytest.mark.root,
@@ -24,6 +25,9 @@ SETTINGS = {"node_generic_resources": ["gpu=GPU-1"], "service_rights": ["devices
 FILES = {"Dockerfile": "FROM nginx\n", "web/Dockerfile": "FROM nginx\n"}
 FILES |= {"token.txt": "token", "new.txt": "new password", "schema.sql": "SELECT 1"}
 FILES |= {"db.env": "POSTGRES_PASSWORD=secret"}
+PAGES = [page for page in manual.PAGES if manual.typed(page)]
+# The first pages that users type, and those whose features have no other lab test.
+PAGES_OF_CI = ["README", "services", "stacks", "autoscaling", "placement", "scheduled-jobs"]
 
 
 def load_stand_ins(cluster):
@@ -107,7 +111,7 @@ def write_files(page, directory):
         (directory / name).write_text(text)
 
 
-@pytest.mark.parametrize("page", [page for page in manual.PAGES if manual.typed(page)])
+@pytest.mark.parametrize("page", split_cases(PAGES, in_ci=PAGES_OF_CI))
 def test_the_commands_of_a_page_work(lab, page, tmp_path):
     write_files(page, tmp_path)
     before = dict(manual.BEFORE.get(page, {}))

@@ -1,4 +1,4 @@
-"""Reads the table of lab cases that CI plays on the simulated cluster instead.
+"""Reads the table of lab cases that a quicker test replaces in CI.
 
 As a plugin of pytest, it plants each replacement's bug, and expects the replacement to fail:
 
@@ -30,6 +30,11 @@ class MovedCase:
     right: str
     wrong: str
 
+    @property
+    def replacement_path(self) -> Path:
+        directory = ROOT if self.replacement.startswith("tests/") else REPLACEMENTS
+        return directory / self.replacement
+
     def find_function(self) -> FunctionType:
         module, _, names = self.function.partition(":")
         target = importlib.import_module(module)
@@ -60,8 +65,8 @@ MOVED_CASES = [MovedCase(**row) for row in _TABLE["case"]]
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Function) -> Generator[None, None, None]:
-    names = [f"{item.path.name}::{name}" for name in (item.name, item.originalname)]
-    case = next((case for case in MOVED_CASES if case.replacement in names), None)
+    names = [Path(f"{item.path}::{name}") for name in (item.name, item.originalname)]
+    case = next((case for case in MOVED_CASES if case.replacement_path in names), None)
     if case is None:
         pytest.skip("it replaces no lab case")
     with pytest.MonkeyPatch.context() as patch:

@@ -93,6 +93,7 @@ def test_a_task_has_a_limited_number_of_connections(tool: Tool) -> None:
     wait_until(tool.works, "closed connections do not count", 30)
 
 
+@pytest.mark.release_check
 def test_the_socket_outlasts_daemons_reboots_and_leaders(story: Scenario, tool: Tool) -> None:
     tool.worker.kill_daemon()
     tool.worker.start_daemon()

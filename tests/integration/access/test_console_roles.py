@@ -5,7 +5,6 @@ import json
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 
@@ -14,15 +13,15 @@ import pytest
 from cli.console.server import PAGE
 from lab import images
 from lab.api import wait_until
+from tests.support.browser import CHROMIUM, FLAGS, needs_chromium
 
 playwright = pytest.importorskip("playwright.sync_api", reason="playwright is missing")
 expect = playwright.expect
 
-CHROMIUM = shutil.which("chromium")
 pytestmark = [
     pytest.mark.root,
     pytest.mark.timeout(400),
-    pytest.mark.skipif(CHROMIUM is None, reason="Debian's chromium is missing"),
+    needs_chromium,
     pytest.mark.skipif(
         not (PAGE / "index.html").exists(), reason="the console is missing: make console"
     ),
@@ -128,9 +127,7 @@ def browser(lab):
     program.chmod(0o755)
     expect.set_options(timeout=WAIT_MS)
     with playwright.sync_playwright() as started:
-        browser = started.chromium.launch(
-            executable_path=program, args=["--disable-background-networking"]
-        )
+        browser = started.chromium.launch(executable_path=program, args=FLAGS)
         yield browser
         browser.close()
 

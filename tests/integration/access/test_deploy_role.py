@@ -16,6 +16,7 @@ import pytest
 from lab import images
 from lab.cluster import Cluster
 from tests.compat.certificate_holder import SHOAL, Holder, root
+from tests.support.backups.cheap_keys import create_cheap_repository
 
 pytestmark = [
     pytest.mark.root,
@@ -142,7 +143,8 @@ def test_the_role_deploy_works_in_its_stack_as_an_admin_does(cluster: Cluster, t
     machine = cluster.machines[0]
     cluster.load(images.web_archive(tmp_path, 1))
     machine.api.post("/images/web:1/tag", repo=IMAGE.removesuffix(":1"), tag="1")
-    (backups := cluster.directory / "backups").mkdir()
+    backups = cluster.directory / "backups"
+    create_cheap_repository(backups, tmp_path / "kit")
     root(cluster, "backup", "enable", str(backups), "--kit", f"{tmp_path}/kit")
     holders = {role: holder(cluster, tmp_path / role, role) for role in STACKS}
 

@@ -15,6 +15,7 @@ from lab import images
 from lab.api import wait_until
 from lab.cluster import Cluster
 from tests.support.backups import databases
+from tests.support.backups.cheap_keys import create_cheap_repository
 from tests.support.backups.databases import DATABASES, NOBODY, PAUSE_S, SYSTEM
 
 BACKUPS = int(os.environ.get("SHOAL_BACKUPS", "1"))
@@ -35,7 +36,7 @@ def shoal(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Callabl
         assert done.returncode == 0, done.stdout + done.stderr
 
     work = tmp_path_factory.mktemp("backups")
-    (work / "repository").mkdir()
+    create_cheap_repository(work / "repository", work / "kit")
     cluster.up(1)
     cluster.load(images.busybox(work / "busybox.tar"))
     run(*CREATE, "--name=copy", "--mount=source=copy,target=/data", "busybox", "sleep", "100000")
@@ -44,6 +45,7 @@ def shoal(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Callabl
 
 
 @pytest.mark.parametrize("program", DATABASES)
+@pytest.mark.release_check
 def test_each_backup_starts_and_has_all_acknowledged_writes(
     shoal: Callable[..., None], tmp_path: Path, program: str
 ) -> None:

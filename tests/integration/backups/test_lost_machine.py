@@ -8,6 +8,7 @@ from lab.cluster import Cluster
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 
 
+@pytest.mark.release_check
 def test_a_partition_leaves_one_writer_and_the_newer_rows_come_back(cluster: Cluster) -> None:
     result = lost_database.play(cluster, lost_database.ROWS["database-cut"], has_caches=True)
     assert not list(result.broken()), result.output

@@ -9,6 +9,8 @@ from msgspec.structs import replace
 from cli.backups.recovery_kit import encode_kit, read_kit
 from lab import images
 from lab.api import wait_until
+from tests.support.backups.cheap_keys import make_key_cheap
+from tests.support.lab.matrices import split_cases
 from tests.support.lab.ssh_lab import Laptop, rent
 from tests.support.paths import DATA
 
@@ -17,11 +19,16 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 # Unlike the image from which the kit was made, it answers at the routed port.
 HELLO = b'#!/bin/sh\n[ -z "$1" ] || { echo hello >/index.html; exec /bin/httpd -f -p 8000; }\n'
 KITS = sorted(DATA.glob("release-*/recovery.kit"))
+CASES = [(path, flags) for path in KITS for flags in [(), ("--drill",)]]
 
 
-@pytest.mark.parametrize("flags", [(), ("--drill",)], ids=["recovery", "drill"])
-@pytest.mark.parametrize("path", KITS, ids=lambda path: path.parent.name)
-def test_the_stack_comes_back_with_its_data(cluster, tmp_path, path, flags):
+@pytest.mark.parametrize(
+    "case",
+    split_cases(CASES, in_ci=[CASES[0], CASES[-1]]),
+    ids=lambda case: case[0].parent.name + "".join(case[1]),
+)
+def test_the_stack_comes_back_with_its_data(cluster, tmp_path, case):
+    path, flags = case
     cluster.down()
     cluster.prepare(1, 1)
     [machine], laptop = cluster.machines, Laptop(cluster)
@@ -36,6 +43,7 @@ def test_the_stack_comes_back_with_its_data(cluster, tmp_path, path, flags):
         ["tar", "-xf", path.with_name("restic.tar.xz"), "-C", cluster.directory], check=True
     )
     kit = read_kit(path)
+    make_key_cheap(cluster.directory / "repository", kit.repository.password)
     moved = replace(kit.repository, address=str(cluster.directory / "repository"))
     (laptop.home / "kit").write_bytes(encode_kit(replace(kit, repository=moved)))
 

@@ -94,6 +94,7 @@ def has_restic(machine: Machine) -> bool:
     return "restic" in machine.exec("sh", "-c", "cat /proc/[0-9]*/comm || true").split()
 
 
+@pytest.mark.release_check
 def test_bad_days_change_nothing_and_the_same_command_continues(cluster, tmp_path):
     site = Site(cluster)
     site.shoal(site.old, "swarm", "update", "--autolock=true")

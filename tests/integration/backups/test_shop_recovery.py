@@ -21,6 +21,7 @@ WITH_HOST = f"import os; os.environ['SHOP_HOST'] = {HOST!r}"
 PINNED = "services: {db: {deploy: {placement: {constraints: [node.labels.disk == ssd]}}}}"
 
 
+@pytest.mark.release_check
 def test_one_command_brings_the_shop_back_on_empty_machines(cluster, tmp_path):
     cluster.prepare(5, 1)
     old, new, laptop = cluster.machines[:2], cluster.machines[2:], Laptop(cluster)

@@ -7,6 +7,7 @@ import pytest
 
 from lab import images
 from lab.api import wait_until
+from tests.support.backups.cheap_keys import create_cheap_repository
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 CREATE = "service", "create", "--no-resolve-image", "--stop-signal=KILL", "--update-monitor=1s"
@@ -39,7 +40,7 @@ def test_a_file_and_a_stack_come_back(cluster, shoal, tmp_path):
         (top / "in").mkdir()
         for file in ("in/a b", "other"):
             (top / file).write_text("saved")
-    (cluster.directory / "repository").mkdir()
+    create_cheap_repository(cluster.directory / "repository", tmp_path / "kit")
     shoal("backup", "enable", cluster.directory / "repository", f"--kit={tmp_path}/kit")
     files = web / "in/a b", web / "other", db / "other"
     for file in files:

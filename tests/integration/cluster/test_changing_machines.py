@@ -112,6 +112,7 @@ def test_a_node_that_boots_with_an_old_clock_comes_back(
     wait_until(lambda: node(lab, worker)["Description"]["Hostname"] == "on-time", "known", WAIT_S)
 
 
+@pytest.mark.release_check
 def test_a_manager_that_boots_with_a_clock_far_ahead_comes_back(
     lab: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

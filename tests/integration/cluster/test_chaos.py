@@ -39,6 +39,7 @@ def chaos(cluster: Cluster) -> Iterator[Chaos]:
     chaos.end()
 
 
+@pytest.mark.release_check
 def test_the_cluster_recovers_from_kills_and_a_power_failure(chaos: Chaos) -> None:
     """After each failure, the cluster returns to a correct state.
 

@@ -9,7 +9,6 @@ from bench.faults import rows
 from bench.faults.rows import ROWS, Row
 from bench.faults.site import Site
 from lab.cluster import Cluster
-from tests.support.lab.matrices import split_cases
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 # Long enough for a node to count as down, and still a hiccup if a busy computer prolongs it
@@ -28,8 +27,9 @@ def broken_promises(site: Site, row: Row) -> list[str]:
     return rows.broken(rows.play(site, row), row.outcomes)
 
 
-@pytest.mark.parametrize("fault", split_cases(["frozen", "cut off"], in_ci=["frozen"]))
-@pytest.mark.parametrize("role", split_cases(["follower", "leader"], in_ci=["leader"]))
+@pytest.mark.parametrize("fault", ["frozen", "cut off"])
+@pytest.mark.parametrize("role", ["follower", "leader"])
+@pytest.mark.release_check
 def test_a_hiccup_costs_no_request_task_job_or_connection(
     site: Site, role: str, fault: str
 ) -> None:
@@ -47,6 +47,7 @@ def test_nodes_keep_using_tasks_that_only_the_leader_cannot_reach(site: Site) ->
     assert broken_promises(site, ROWS["path"]) == []
 
 
+@pytest.mark.release_check
 def test_without_a_quorum_lost_tasks_are_avoided_and_a_crashed_one_restarts(site: Site) -> None:
     assert broken_promises(site, ROWS["quorum"]) == []
 

@@ -93,6 +93,7 @@ def interrupt(process: subprocess.Popen[str]) -> str:
         return process.stdout.read()
 
 
+@pytest.mark.release_check
 def test_a_private_network_is_taken_if_the_machines_meet_there(
     cluster: Cluster, laptop: Laptop
 ) -> None:
@@ -254,6 +255,7 @@ def test_a_firewall_is_opened_only_after_a_yes(cluster: Cluster, laptop: Laptop)
     assert set(opened) == {(port, ip) for port in ("2377", "4789", "4790") for ip in (M1, M2, M3)}
 
 
+@pytest.mark.release_check
 def test_a_machine_that_comes_back_is_told_of_its_old_node(
     cluster: Cluster, laptop: Laptop
 ) -> None:
@@ -265,6 +267,7 @@ def test_a_machine_that_comes_back_is_told_of_its_old_node(
     laptop.shoal(*REMOTE, "node", "rm", "--force", old)
 
 
+@pytest.mark.release_check
 def test_a_closed_port_is_named_with_its_direction(cluster: Cluster, laptop: Laptop) -> None:
     def names_direction() -> bool:  # for some seconds, m4 remembers that it has heard m2
         found = cluster.machines[0].api.post("/shoal/network/probe", {"Nodes": ["m4"]})
@@ -278,6 +281,7 @@ def test_a_closed_port_is_named_with_its_direction(cluster: Cluster, laptop: Lap
     assert roles(cluster)["m4"] == "worker"
 
 
+@pytest.mark.release_check
 def test_small_packets_are_not_enough(cluster: Cluster, laptop: Laptop) -> None:
     cluster.switch.run(["ip", "link", "set", "m4", "mtu", "1420"])
     said = laptop.shoal(*REMOTE, *ADD, f"root@{M4}", code=1, change=IMPATIENT)

@@ -34,6 +34,7 @@ def _nodes(manager: Machine) -> dict[str, dict[str, str]]:
     }
 
 
+@pytest.mark.release_check
 def test_an_overloaded_machine_keeps_its_tasks_longer_than_a_dead_one(story: Scenario) -> None:
     """While the overloaded machine is silent, the other one is switched off twice.
 

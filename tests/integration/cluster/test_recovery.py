@@ -90,6 +90,7 @@ def test_without_quorum_reads_work_and_writes_fail_at_once(cluster: Cluster) -> 
 
 
 @pytest.mark.parametrize("restarted", [True, False], ids=["restarted", "leading"])
+@pytest.mark.release_check
 def test_a_machine_with_another_address_is_found_again(cluster: Cluster, restarted: bool) -> None:
     """A machine gets another address, for example by DHCP; managers, agents and overlays use it.
 

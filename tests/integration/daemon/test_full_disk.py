@@ -59,6 +59,7 @@ def write_until_paused(machine, via):
     raise AssertionError("the Raft log still has room")
 
 
+@pytest.mark.release_check
 def test_a_full_disk_passes_without_a_restart(cluster):
     cluster.prepare(3, managers=3)
     small, other, _ = cluster.machines

@@ -4,6 +4,8 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
+
 from lab.cluster import Cluster
 from lab.machine import Machine, wait_until
 from lab.process import Process
@@ -54,6 +56,7 @@ def test_a_reload_with_a_wrong_setting_keeps_the_daemon_running(cluster: Cluster
     assert one.daemon == daemon
 
 
+@pytest.mark.release_check
 def test_a_node_in_a_cluster_keeps_its_address_without_listen_addr(cluster: Cluster) -> None:
     one, daemon, settings = _start(cluster)
     before = settings.read_text()

@@ -89,6 +89,7 @@ def test_the_wheel_has_one_package_with_the_console(wheel: Path) -> None:
     assert {f"shoal/_lib/{name}" for name in needed} <= set(names)
 
 
+@pytest.mark.release_check
 def test_both_installations_are_equal_and_run_the_main_job_beside_foreign_packages(
     wheel: Path, from_git: Path, tmp_path: Path
 ) -> None:

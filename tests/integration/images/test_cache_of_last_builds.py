@@ -136,6 +136,7 @@ async def node(tmp_path: Path) -> AsyncIterator[Node]:
         run("umount", "--lazy", state)
 
 
+@pytest.mark.release_check
 async def test_in_ten_releases_each_role_installs_once(node: Node) -> None:
     for number in range(10):
         await node.release(role=("", "ci")[number % 2])
@@ -147,6 +148,7 @@ async def test_in_ten_releases_each_role_installs_once(node: Node) -> None:
     assert await node.cached("cached mount") == 2
 
 
+@pytest.mark.release_check
 async def test_the_many_builds_of_one_service_do_not_push_out_the_last_of_another(
     node: Node,
 ) -> None:

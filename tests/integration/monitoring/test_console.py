@@ -3,7 +3,6 @@
 import datetime as dt
 import os
 import re
-import shutil
 import subprocess
 import sys
 
@@ -12,14 +11,14 @@ import pytest
 from cli.console.server import PAGE
 from lab import images
 from lab.api import wait_until
+from tests.support.browser import CHROMIUM, FLAGS, needs_chromium
 
 playwright = pytest.importorskip("playwright.sync_api", reason="playwright is missing")
 expect = playwright.expect
 
-CHROMIUM = shutil.which("chromium")
 pytestmark = [
     pytest.mark.root,
-    pytest.mark.skipif(CHROMIUM is None, reason="Debian's chromium is missing"),
+    needs_chromium,
     pytest.mark.skipif(
         not (PAGE / "index.html").exists(), reason="the console is missing: make console"
     ),
@@ -101,9 +100,7 @@ def machine(cluster, tmp_path_factory):
 @pytest.fixture(scope="module")
 def browser():
     with playwright.sync_playwright() as started:
-        browser = started.chromium.launch(
-            executable_path=CHROMIUM, args=["--disable-background-networking"]
-        )
+        browser = started.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
         yield browser
         browser.close()
 

@@ -11,6 +11,7 @@ import pytest
 from lab.cluster import Cluster
 from tests.support.finders.release_finder.case import parse
 from tests.support.finders.release_finder.runs import running
+from tests.support.lab.matrices import split_cases
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 
@@ -56,11 +57,13 @@ CASES = [
 
 
 @pytest.fixture(scope="module")
-def results(cluster: Cluster) -> Iterator[dict[str, Future[str]]]:
-    with running(cluster, [parse(case) for case in CASES], len(CASES)) as futures:
-        yield dict(zip(CASES, futures, strict=True))
+def results(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[dict[str, Future[str]]]:
+    tests = [item for item in request.session.items if item.path == request.path]
+    selected = [test.callspec.params["case"] for test in tests]
+    with running(cluster, [parse(case) for case in selected], len(selected)) as futures:
+        yield dict(zip(selected, futures, strict=True))
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("case", split_cases(CASES, in_ci=CASES[::2]))
 def test_verdicts_agree_with_visitors(results: dict[str, Future[str]], case: str) -> None:
     results[case].result()

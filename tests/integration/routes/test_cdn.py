@@ -127,6 +127,7 @@ def test_each_mode_gets_a_certificate_or_the_cause_and_the_remedy(world):
     assert "visitors cannot open https://flexible.test" in world.shoal("why").stdout
 
 
+@pytest.mark.release_check
 def test_each_remedy_works(world):
     world.cdn.zones[BLOCKED] = Zone(STRICT, always_https=False)
     world.cdn.zones["flexible.test"] = Zone(STRICT, always_https=False)
@@ -139,6 +140,7 @@ def test_each_remedy_works(world):
     assert [one for one in world.api.get("/shoal/problems") if one["Kind"] == "service"] == []
 
 
+@pytest.mark.release_check
 def test_renewals_work_in_each_mode_and_name_what_they_replace(world):
     world.cdn.zones |= ZONES
     boulder = world.boulder

@@ -16,6 +16,7 @@ from lab import routes
 from lab.api import wait_until
 from lab.pebble import Pebble
 from lab.routes import Client
+from tests.support.browser import CHROMIUM, FLAGS, needs_chromium
 
 pytestmark = [
     pytest.mark.root,
@@ -110,7 +111,7 @@ def test_users_see_the_certificate_but_no_key(cluster):
         assert "PRIVATE KEY" not in json.dumps(api.get(path))
 
 
-@pytest.mark.skipif(not shutil.which("chromium"), reason="Debian's chromium is missing")
+@needs_chromium
 @pytest.mark.skipif(
     not (PAGE / "index.html").exists(), reason="the console is missing: make console"
 )
@@ -123,7 +124,7 @@ def test_the_console_shows_the_route_with_its_traffic_and_certificate(cluster):
         stack.callback(console.terminate)
         link = next(filter(None, (re.search(r"http://\S+", line) for line in console.stdout)))[0]
         browser = stack.enter_context(playwright.sync_playwright()).chromium.launch(
-            executable_path=shutil.which("chromium"), args=["--disable-background-networking"]
+            executable_path=CHROMIUM, args=FLAGS
         )
         page = stack.enter_context(browser).new_page()
         page.set_default_timeout(WAIT_S * 1000)

@@ -5,7 +5,6 @@ import http.client
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 import time
@@ -21,6 +20,7 @@ from lab import routes
 from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.routes import Client
+from tests.support.browser import CHROMIUM, FLAGS, needs_chromium
 from tests.support.lab.haproxy_versions import both_versions
 from worker.proxy.node_proxy import SETTLE_S
 
@@ -81,7 +81,6 @@ signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
 ThreadingHTTPServer(("", 8000), Handler).serve_forever()
 """
 RELEASES = int(os.environ.get("SHOAL_TEST_RELEASES", "2"))
-CHROMIUM = shutil.which("chromium")
 
 
 def app(name: str, version: int = 1, *, late_s: float = 0, at: str = "0.0.0.0") -> dict[str, Any]:
@@ -240,7 +239,7 @@ def visit_with_chromium(
     pages, files = (machine.ip for machine in lab.machines)
     hosts = f"MAP site.test {pages}, MAP files.site.test {files}, MAP * ~NOTFOUND"
     flags = [
-        "--disable-background-networking",
+        *FLAGS,
         "--no-proxy-server",
         f"--host-resolver-rules={hosts}",
     ]
@@ -253,8 +252,9 @@ def visit_with_chromium(
             page.wait_for_timeout(100)
 
 
-@pytest.mark.skipif(CHROMIUM is None, reason="Debian's chromium is missing")
+@needs_chromium
 @pytest.mark.timeout(150 * RELEASES)
+@pytest.mark.release_check
 def test_releases_with_new_stylesheets_fail_no_request(lab: Cluster, tmp_path: Path) -> None:
     def release() -> None:
         for version in range(1, RELEASES + 1):
@@ -296,6 +296,7 @@ def test_a_program_that_listens_at_its_host_name_is_reached(lab: Cluster) -> Non
     answers(lab, "bare.test", "version 1")
 
 
+@pytest.mark.release_check
 def test_a_task_that_waits_for_a_wrong_port_follows_the_corrected_label(lab: Cluster) -> None:
     web = app("typo")
     web["deploy"]["labels"] = {"shoal.route": "typo.test:9"}
@@ -310,6 +311,7 @@ def test_a_task_that_waits_for_a_wrong_port_follows_the_corrected_label(lab: Clu
     answers(lab, "typo.test", "version 1")
 
 
+@pytest.mark.release_check
 def test_reloads_in_a_row_and_one_that_hangs_lose_no_request(lab: Cluster) -> None:
     machine, client = lab.machines[1], clients(lab)[1]
     [proxy] = [one for one in machine.api.get("/containers/json") if PROXY in one["Names"][0]]

@@ -285,6 +285,7 @@ def test_changes_lose_no_request_and_cut_no_websocket(lab: Cluster) -> None:
     assert set(secure) == {"1"}
 
 
+@pytest.mark.release_check
 def test_maintenance_outlives_a_deployment_and_a_rollback(lab: Cluster) -> None:
     def release(version: int) -> None:
         web = service("works.test:8000", version=version)
@@ -314,6 +315,7 @@ def test_maintenance_outlives_a_deployment_and_a_rollback(lab: Cluster) -> None:
     assert {status for status, _ in answers()} == {200}
 
 
+@pytest.mark.release_check
 def test_options_come_and_go_without_new_tasks(lab: Cluster) -> None:
     def release(**options: str) -> subprocess.CompletedProcess[str]:
         web = service("options.test:8000", replicas=2)
@@ -351,6 +353,7 @@ def test_options_come_and_go_without_new_tasks(lab: Cluster) -> None:
     assert [remark for remark in remarks() - earlier if "Reloading" not in remark] == []
 
 
+@pytest.mark.release_check
 def test_commands_take_named_routes_wildcards_and_international_names(lab: Cluster) -> None:
     def statuses(path: str) -> set[int]:
         return {client.get(f"xn--bcher-kva.test{path}").status for client in clients(lab)}

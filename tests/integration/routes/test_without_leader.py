@@ -114,6 +114,7 @@ def test_requests_and_websockets_outlast_a_short_outage(lab: Cluster, client: Cl
     wait_until(lambda: used_tasks(worker, "both.test") == 2, "the task is used again", 30)
 
 
+@pytest.mark.release_check
 def test_a_lost_task_is_avoided_and_its_websockets_end(lab: Cluster, client: Client) -> None:
     manager, worker = lab.machines
     websockets = [client.websocket("both.test") for _ in range(2)]

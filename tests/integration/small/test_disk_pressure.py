@@ -176,7 +176,10 @@ def test_a_task_that_fills_the_disk_is_stopped_and_its_temporary_files_go(
 @pytest.mark.usefixtures("filler")
 @pytest.mark.parametrize(
     "script",
-    ["fill-disk /uploads/video 60", "use-inodes /uploads/sessions"],
+    [
+        "fill-disk /uploads/video 60",
+        pytest.param("use-inodes /uploads/sessions", marks=pytest.mark.release_check),
+    ],
     ids=["bytes", "inodes"],
 )
 def test_a_volume_keeps_its_files_and_is_read_only_until_there_is_room(
@@ -202,6 +205,7 @@ def test_a_volume_keeps_its_files_and_is_read_only_until_there_is_room(
     [("--restart-condition", "none", "--publish", "8080:80"), ("--restart-max-attempts", "1")],
     ids=["no restart", "few restarts"],
 )
+@pytest.mark.release_check
 def test_a_stop_costs_no_restart_of_a_policy(
     node: Machine, filler: str, policy: tuple[str, ...]
 ) -> None:
@@ -215,6 +219,7 @@ def test_a_stop_costs_no_restart_of_a_policy(
 
 
 @pytest.mark.usefixtures("filler")
+@pytest.mark.release_check
 def test_a_dump_that_fits_into_the_reserve_is_not_stopped(node: Machine) -> None:
     megabytes = (free_bytes(node) - RESERVE * 2 // 3) // MB
     write = f"head -c {MB} /dev/zero >>/dump; usleep 60000"
@@ -225,6 +230,7 @@ def test_a_dump_that_fits_into_the_reserve_is_not_stopped(node: Machine) -> None
     remove(node, "app")
 
 
+@pytest.mark.release_check
 def test_the_user_of_a_volume_with_many_files_is_stopped_only_if_the_volume_grows(
     node: Machine, filler: str
 ) -> None:
@@ -247,6 +253,7 @@ def test_the_user_of_a_volume_with_many_files_is_stopped_only_if_the_volume_grow
     remove(node, "app", "uploads")
 
 
+@pytest.mark.release_check
 def test_an_app_that_must_write_at_its_start_returns_with_its_volume(
     node: Machine, filler: str
 ) -> None:
@@ -291,6 +298,7 @@ def write_project(directory: Path, size: int) -> None:
     (directory / "program").write_bytes(os.urandom(size // 2) + bytes(size // 2))
 
 
+@pytest.mark.release_check
 def test_releases_go_on_when_the_disk_cannot_keep_them_all(node: Machine, tmp_path: Path) -> None:
     for _ in range(10):
         write_project(tmp_path, 30 * MB)

@@ -101,6 +101,7 @@ def test_a_task_can_use_nearly_all_that_is_available(machine):
 
 
 @pytest.mark.parametrize("neighbor", ["db", "site"])
+@pytest.mark.release_check
 def test_a_task_can_take_what_a_neighbor_has_just_freed(machine, neighbor):
     eat = f"ONCE=1 eat-memory {available_mb(machine) - 80}"
     for _ in range(3):

@@ -94,6 +94,7 @@ def test_the_old_release_comes_back_if_the_new_one_fails(cluster, machine):
     assert_site_runs(cluster, machine, 2)
 
 
+@pytest.mark.release_check
 def test_a_release_that_has_grown_and_fits_only_alone_gets_a_second_try(cluster, machine):
     assert shoal(cluster, "stack", "rm", "shop").returncode == 0
     wait_until(lambda: not running_releases(machine), "the stack is gone", WAIT_S)

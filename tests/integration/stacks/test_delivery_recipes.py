@@ -192,6 +192,7 @@ def test_deploy_from_ci(site: Site) -> None:
     pipeline("1")  # the rollback before is no failure of this run
 
 
+@pytest.mark.release_check
 def test_follow_a_tag(site: Site) -> None:
     site.deploy("stable")
     site.install("follow-tag", SERVICES="shop_web")
@@ -211,6 +212,7 @@ def test_follow_a_tag(site: Site) -> None:
     assert "follow-tag_job" in site.run("shoal", "why").stdout
 
 
+@pytest.mark.release_check
 def test_follow_a_repository(site: Site) -> None:
     site.deploy("1")
     ip = site.manager.ip

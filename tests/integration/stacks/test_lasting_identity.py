@@ -6,6 +6,7 @@ import pytest
 
 from lab import stand_ins
 from lab.api import wait_until
+from tests.support.backups.cheap_keys import create_cheap_repository
 from tests.support.lab.laptop_shell import LaptopShell
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
@@ -83,6 +84,7 @@ def test_names_lead_to_tasks_that_are_not_healthy_yet(shell):
     shell.run("shoal stack rm names")
 
 
+@pytest.mark.release_check
 def test_rows_in_the_journal_and_the_host_name_last(cluster, shell):
     def sql(statement):
         return shell.run(f'shoal service exec notes_app sqlite3 /app/app.db "{statement}"')
@@ -119,7 +121,7 @@ def test_rows_in_the_journal_and_the_host_name_last(cluster, shell):
     shell.run(f"shoal volume move {mount['Source']} {other}")
     assert add_row_and_count() == 5
 
-    (cluster.directory / "repository").mkdir()
+    create_cheap_repository(cluster.directory / "repository", shell.home / "kit")
     shell.run(f"shoal backup enable {cluster.directory}/repository --kit kit")
     assert add_row_and_count() == 6
     shell.run("shoal backup restore notes")

@@ -122,6 +122,7 @@ def test_copies_hide_the_image_and_nest(cluster, m1):
     wait_until(lambda: not any(any(d.glob("*")) for d in directories), "the copies' removal", 60)
 
 
+@pytest.mark.release_check
 def test_a_volume_follows_the_project_and_keeps_what_the_application_wrote(cluster, m1):
     def deploy(files, program, **entry):
         stack.service("app", User="1000", Command=[f"/data/{program}"])

@@ -56,6 +56,7 @@ def write_project(directory, *volumes):
     return directory
 
 
+@pytest.mark.release_check
 def test_files_and_data_survive_a_colleague_the_console_and_a_rollback(lab, tmp_path):
     ann = write_project(tmp_path / "ann", "./app.conf:/app.conf", "./data:/data", "./data/x:/x")
     for role in ("deploy", "view"):

@@ -14,7 +14,6 @@ from lab.cluster import Cluster
 from lab.machine import Machine
 from lab.routes import Client
 from tests.support.lab import docker_cli
-from tests.support.lab.matrices import split_cases
 from tests.support.lab.shop import COMPOSE_FILE, REPLICAS, SHOAL, Customers, Shop, item
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
@@ -50,7 +49,8 @@ def shop(request: pytest.FixtureRequest, lab: Cluster, tmp_path: Path) -> Iterat
     shop.run("secret", "rm", *SECRETS)
 
 
-@pytest.mark.parametrize("shop", split_cases(["shoal", "docker"], in_ci=["docker"]), indirect=True)
+@pytest.mark.parametrize("shop", ["shoal", "docker"], indirect=True)
+@pytest.mark.release_check
 def test_no_acknowledged_order_is_lost(shop: Shop) -> None:
     shop.deploy()
     first = shop.place("db")

@@ -466,6 +466,7 @@ def test_a_deployment_waits_for_a_leader_after_its_build(project: Project) -> No
     project.lab.wait_ready(4)
 
 
+@pytest.mark.release_check
 def test_a_leader_may_be_missing_at_any_request_of_a_deployment(project: Project) -> None:
     project.write("compose.yaml", f"{COMPOSE}    environment: {{WORD: $WORD}}\n")
     project.write(".env", "WORD=first\n")
@@ -487,6 +488,7 @@ def test_a_leader_may_be_missing_at_any_request_of_a_deployment(project: Project
     assert [one["State"] for one in history] == ["succeeded"] * 3
 
 
+@pytest.mark.release_check
 def test_a_deployment_needs_room_on_a_majority_of_managers(project: Project) -> None:
     _, second, third, _ = project.lab.machines
     full = "-t", "tmpfs", "-o", "size=64k", "full"
@@ -503,6 +505,7 @@ def test_a_deployment_needs_room_on_a_majority_of_managers(project: Project) -> 
     project.wait_held_by_all(project.image())
 
 
+@pytest.mark.release_check
 def test_altered_copies_are_passed_over_and_lost_images_are_built_again(project: Project) -> None:
     def alter(machines: list[Machine], source: str) -> Path:
         """Deploy an image, change its last layer on `machines`, and then start the first task."""
@@ -535,6 +538,7 @@ def why(project: Project) -> str:
         return process.communicate()[0]
 
 
+@pytest.mark.release_check
 def test_a_shared_image_stays_while_it_is_named_and_then_goes(project: Project) -> None:
     project.shoal("build", "-q", "-t", "tool:2", "web")
     name = project.shoal("image", "share", "tool:2").strip()

@@ -28,6 +28,7 @@ volumes: {{data: {{}}, seeds: {{}}, kept: {kept}}}
 """
 
 
+@pytest.mark.release_check
 def test_volumes_are_listed_and_removed_through_any_manager(cluster, tmp_path):
     cluster.up(3, managers=2)
     _, follower, worker = cluster.machines

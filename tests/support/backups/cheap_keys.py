@@ -7,6 +7,8 @@ of backups costs. The format is in restic's manual, under "Keys, Encryption and 
 import base64
 import hashlib
 import json
+import random
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +16,21 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 from cryptography.hazmat.primitives.poly1305 import Poly1305
 
+from cli.backups.choose_kit import choose_kit
+from cli.backups.recovery_kit import write_kit
+from common.host import restic
+
 _CHEAP = {"N": 128, "r": 1, "p": 1}
+
+
+def create_cheap_repository(directory: Path, kit_file: Path) -> None:
+    """Create an empty repository, and the kit with which `shoal backup enable` opens it."""
+    kit = choose_kit(str(directory), str(kit_file), None, None, random.SystemRandom())
+    password = kit.repository.password
+    init = [restic.find_binary(), "init", "--quiet", "--no-cache", "--repo", directory]
+    subprocess.run(init, env={"RESTIC_PASSWORD": password}, check=True)
+    make_key_cheap(directory, password)
+    write_kit(kit_file, kit)
 
 
 def make_key_cheap(repository: Path, password: str) -> None:

@@ -3,13 +3,14 @@
 import pytest
 
 from common.host import restic
+from tests.support.lab.matrices import split_cases
 from tests.support.paths import ROOT
 from worker.backups import restic_container
 
 NEWEST = ROOT / ".venv/newest-restic"
 
 
-@pytest.fixture(params=["installed", "newest"])
+@pytest.fixture(params=split_cases(["installed", "newest"], in_ci=["newest"]))
 def each_restic(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     if request.param == "installed":
         return

@@ -15,7 +15,7 @@
 #   mariadb-*-core, sqlite3    more databases to back up
 #   pebble                     a certificate authority for tests, with a DNS server
 #   prometheus                 reads and checks the metrics
-#   npm, chromium              build and open the web console
+#   npm, chromium*             build and open the web console
 #   systemd                    runs the package's unit; also systemd-networkd
 #   e2fsprogs                  makes a small disk that tests can fill
 #   binutils                   an assembler, to check machine code in Shoal
@@ -67,6 +67,7 @@ if [ "${1:-}" != base ] && [ "${1:-}" != test ]; then
     need pebble pebble
     need prometheus prometheus
     need chromium chromium
+    need chromium-headless-shell chromium-headless-shell
     need sshd openssh-server
     need restic restic
     need mariadbd mariadb-server-core
