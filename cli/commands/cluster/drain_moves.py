@@ -8,10 +8,11 @@ from typing import Any
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError
+from cli.client.errors import ApiError, CliError, ServicesNotReady
 from cli.output import format as fmt
 from cli.output.views.local_volumes import is_unknown_api_path
 from cli.waiting.volume_move import VolumeMoveWatcher
+from common.readiness_verdict import EXIT_CODES, VerdictState
 
 DrainMove = dict[str, Any]
 
@@ -62,7 +63,7 @@ def show_planned(moves: list[DrainMove]) -> None:
 
 def carry_out(client: Client, moves: list[DrainMove], node_id: str) -> None:
     """Do one move after the other. Raises the errors of `volume move`."""
-    for move in moves:
+    for index, move in enumerate(moves):
         name, query = move["Volumes"][0], {"to": move["ToNode"], "from": node_id}
         text = f"moving {fmt.truncated_list(move['Volumes'])} to {move['ToNode']}"
         click.echo(fmt.replace_control_chars(text))
@@ -70,11 +71,20 @@ def carry_out(client: Client, moves: list[DrainMove], node_id: str) -> None:
             VolumeMoveWatcher(client, name, "move").start(
                 "POST", f"/shoal/volumes/{name}/move", query, detach=False
             )
-        except (CliError, KeyboardInterrupt):
+        except (CliError, KeyboardInterrupt) as error:
+            if _awaits_later_move(error, move, moves[index + 1 :]):
+                continue
             click.echo(
                 "The node's availability is unchanged; repeat the command to go on.", err=True
             )
             raise
+
+
+def _awaits_later_move(error: BaseException, move: DrainMove, later: list[DrainMove]) -> bool:
+    """Whether `move` is done, and the moves of other replicas will verify its services."""
+    unverified = EXIT_CODES[VerdictState.UNVERIFIED]
+    is_done = isinstance(error, ServicesNotReady) and error.exit_code == unverified
+    return is_done and {name for one in later for name in one["Services"]} >= set(move["Services"])
 
 
 def _command_line(move: DrainMove) -> str:

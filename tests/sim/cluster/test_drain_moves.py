@@ -130,3 +130,19 @@ async def test_spread_replicas_stay_apart_and_no_bind_mount_is_left_behind():
         await cluster.shoal("service scale a_db=0")
         assert "moving" not in await output_of(cluster, "node drain --move-volumes w1")
         assert runs_on(cluster, "kv") == ["m1"]
+
+
+@pytest.mark.release_check
+@pytest.mark.parametrize(("policy", "is_drained"), [("home", True), ("anywhere", False)])
+async def test_replicas_of_one_node_move_with_their_own_volumes(policy, is_drained):
+    async with simulated_cluster(workers=2) as cluster:
+        flags = "--mount=src=kv-{{.Task.Slot}},dst=/data", f"--label=shoal.volumes={policy}"
+        async with placing_on(cluster, "w1"):
+            await cluster.shoal("service create --name kv --replicas 2", *flags, "kv")
+        for process in cluster.running("kv"):
+            process.write("/data/owner", process.name)
+        if is_drained:
+            await cluster.shoal("node drain --wait w1")
+        await cluster.shoal("node drain --move-volumes w1")
+        assert sorted(runs_on(cluster, "kv")) == ["m1", "w2"]
+        assert all(one.read("/data/owner") == one.name for one in cluster.running("kv"))
