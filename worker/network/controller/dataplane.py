@@ -339,9 +339,20 @@ class DataPlane:
     ) -> None:
         """Give the node's bridge the subnet of `member`, and older ones that are still in use."""
         self._networks.member = member
-        used = {one.network for record in records for one in _on_node_bridge(record.legs)}
-        self._bridge.set_subnets(tuple(sorted({self.bridge_subnet, *used})))
+        self._bridge.set_subnets(self._subnets_in_use(records))
         self.sandboxes.refresh_host_routing()
+
+    def _subnets_in_use(self, records: Iterable[SandboxRecord]) -> tuple[IPv4Network, ...]:
+        used = {one.network for record in records for one in _on_node_bridge(record.legs)}
+        return tuple(sorted({self.bridge_subnet, *used}))
+
+    def destroy_sandbox(self, sandbox_id: str) -> None:
+        """Remove a sandbox, and a subnet from before a join or leave that only it has used."""
+        self.sandboxes.destroy(sandbox_id, self._table)
+        subnets, records = self._bridge.subnets, self.records.values()
+        if self._is_settled and len(subnets) > 1 and subnets != self._subnets_in_use(records):
+            self._set_member(self.membership, records)
+            self._program()
 
     def _program(self) -> None:
         """Write the machine's firewall rules, routes to other nodes, and published ports."""

@@ -133,7 +133,7 @@ class SandboxOperations:
         await self._resolvers.stop_resolver(sandbox_id)
         record = self._machine.records.get(sandbox_id)
         try:
-            await self._helper.run(self._machine.sandboxes.destroy, sandbox_id, self._table)
+            await self._helper.run(self._machine.destroy_sandbox, sandbox_id)
         except OSError as error:
             # If its namespace could not be removed, the sandbox still exists.
             if record is not None and sandbox_id not in self._machine.records:

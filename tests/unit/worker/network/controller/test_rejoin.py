@@ -132,3 +132,25 @@ async def test_a_restarted_daemon_removes_all_rules_after_leaving_was_interrupte
         await later.close()
         assert not kernel.namespace(machine).rules, f"request {number} was refused"
     assert number > 5
+
+
+async def test_the_subnet_of_an_earlier_membership_goes_with_its_last_container(
+    tmp_path: Path, kernel: FakeKernel
+) -> None:
+    async with running_node(kernel, tmp_path) as node:
+        machine = kernel.namespace(cast(int, node._namespace))
+
+        def gateways() -> set[str]:
+            return {address for _, address in machine.addresses if address.endswith("/22")}
+
+        for name in ("old", "last"):
+            await node.open_sandbox(SandboxSpec(id=name))
+        await node.leave()
+        await node.join("again", 2, POOL, ADDRESS, 0)
+        await node.open_sandbox(SandboxSpec(id="new", host_ports=(PORT,)))
+        await node.close_sandbox("old")
+        assert gateways() == {"10.192.4.1/22", "10.192.8.1/22"}
+        await node.close_sandbox("last")
+        assert gateways() == {"10.192.8.1/22"}
+        assert await node.repair_drift() == []
+        await node.close_sandbox("new")
