@@ -126,6 +126,8 @@ class NodeCheckResults(Model, frozen=True, kw_only=True):
     lossy: tuple[str, ...] = ()  # ids of the nodes that answer only some of its probes
     clock_s: int = 0  # seconds that its clock is ahead of the leader's; 0 if they about agree
     conntrack_full: int = 0  # the size of its conntrack table if that is nearly full, else 0
+    is_unreached: bool = False  # from its join until a probe has passed to one of the earlier nodes
+    connects_from: str = ""  # while paths are lost: the source address of its session
 
 
 # `NodeStatus.message` of a node that has left for good. Stored and compared: never reword it.
@@ -192,3 +194,8 @@ class Node(Object, frozen=True, kw_only=True):
     # None: unknown, because the node has a release before 0.3.0, or too many volumes to report
     volumes: VolumeInventory | None = None
     checks: NodeCheckResults | None = None  # None: not checked yet
+
+    @property
+    def is_unreached(self) -> bool:
+        """Whether the node is new, and the overlay has never been seen to work for it."""
+        return self.checks is not None and self.checks.is_unreached

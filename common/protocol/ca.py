@@ -13,6 +13,7 @@ forward the requests to the leader. But they answer /ca/root themselves, and ref
     POST /raft/leave  (empty)                               a manager leaves the cluster
     POST /node/leave  LeaveRequest                          a node leaves the cluster, or shuts down
     POST /node/pause  (empty)                               a node's daemon ends, and may restart
+    POST /node/overlay  (empty) -> warnings                 a new node waits for its first probes
     POST /raft/read-index  (empty) -> ReadIndex            a manager wants to read the latest state
 
 (*) The caller needs no certificate.

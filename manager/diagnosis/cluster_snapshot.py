@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from common.model.node import Node
 from common.model.service import Service
+from common.protocol.dispatcher import ManagerAddress
 from common.protocol.node_resources import ResourceReport
 from common.protocol.port_checks import PortFault
 from manager.api.manager_status import ManagerInfo
@@ -29,6 +30,7 @@ class ClusterSnapshot:
     pressure: Mapping[str, NodePressure] = dataclasses.field(default_factory=dict)  # by node id
     routes: RouteReadings | None = None
     focus: Sequence[Service] = ()  # if there are any, a check may skip the other services
+    own: ManagerAddress | None = None  # the manager that answers, with the address that it has now
 
     @functools.cached_property
     def nodes(self) -> list[Node]:

@@ -13,14 +13,13 @@ from common.model.service import Service
 from common.protocol.overlay_probes import PathReport
 from common.protocol.problem import Problem
 from common.release_versions import is_compatible, parse_release
+from manager.diagnosis.address_advice import RESTART, SETTINGS, AddressFault, find_address_fault
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.queries.nodes import hostname_or_id
 from manager.store.view import View
 
 NETWORK = "network"  # name of the problems that concern all services with networks or ports
 _NAMED_MAX = 5
-_SETTINGS = "/etc/shoal/shoald.toml"
-_RESTART = shell_command("systemctl", "restart", "shoald")
 
 
 class _NodePair(NamedTuple):
@@ -39,7 +38,17 @@ class _NodePair(NamedTuple):
     def refusals(self) -> list[tuple[str, str]]:
         """Return the name of each node that drops overlay packets, with their source."""
         ends = (self.near, self.path.refused_here), (self.far, self.path.refused_there)
-        return [(hostname_or_id(node), source) for node, sources in ends for source in sources]
+        # The first probes of a new node may arrive before its address is known.
+        own = self.near.status.addr, self.far.status.addr
+        return [
+            (hostname_or_id(node), at) for node, sources in ends for at in sources if at not in own
+        ]
+
+    def address_fault(self, port: int) -> AddressFault | None:
+        if self.path.largest:
+            return None
+        near, far = self.near, self.far
+        return find_address_fault(near, far, port) or find_address_fault(far, near, port)
 
 
 def connectivity_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
@@ -52,6 +61,12 @@ def connectivity_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     yield from _conntrack(ready)
     yield from _clocks(ready)
     yield from _releases(ready)
+
+
+def lost_paths_of(view: View, node: Node) -> list[Problem]:
+    """Return why `node` and other nodes do not reach each other."""
+    ready = [one for one in view.find(Node) if one.status.state is NodeState.READY]
+    return list(_lost(view, [pair for pair in _pairs(ready) if node.id in _ends([pair])]))
 
 
 def problems_from_probes(
@@ -80,6 +95,12 @@ def problems_from_probes(
 
 def _lost(view: View, pairs: Sequence[_NodePair]) -> Iterator[Problem]:
     port = next((cluster.data_path_port for cluster in view.find(Cluster)), 0)
+    by_fault: dict[str, list[_NodePair]] = {}
+    for pair in pairs:
+        fault = pair.address_fault(port)
+        by_fault.setdefault(fault.text if fault else "", []).append(pair)
+    pairs = by_fault.pop("", [])
+    yield from (_wrong_address(explained, port) for explained in by_fault.values())
     if closed := [pair for pair in pairs if not pair.path.largest and not pair.refusals]:
         yield _blocked_port(closed, port)
     if refused := [pair for pair in pairs if not pair.path.largest and pair.refusals]:
@@ -106,13 +127,34 @@ def _pairs(nodes: Sequence[Node]) -> list[_NodePair]:
     return list(found.values())
 
 
+def _wrong_address(pairs: Sequence[_NodePair], port: int) -> Problem:
+    fault = pairs[0].address_fault(port)
+    assert fault is not None
+    return _problem(
+        "error",
+        NETWORK,
+        _ends(pairs),
+        f"overlay networks and published ports fail between some nodes: {fault.text}",
+        [fault.reason, *(f"no packet passes {pair}" for pair in pairs), *_avoided(pairs)],
+        fault.remedy + f". If the address is right, open {port}/udp between the nodes",
+    )
+
+
+def _avoided(pairs: Sequence[_NodePair]) -> list[str]:
+    ends = (node for pair in pairs for node in (pair.near, pair.far))
+    return [
+        f"until packets pass, tasks and requests that need the overlay avoid the new node {name}"
+        for name in sorted({hostname_or_id(node) for node in ends if node.is_unreached})
+    ]
+
+
 def _blocked_port(pairs: Sequence[_NodePair], port: int) -> Problem:
     return _problem(
         "error",
         NETWORK,
         _ends(pairs),
         f"overlay networks and published ports fail between some nodes: {port}/udp is blocked",
-        [f"no packet passes {pair}" for pair in pairs],
+        [f"no packet passes {pair}" for pair in pairs] + _avoided(pairs),
         f"open {port}/udp between these addresses, in both directions: at your provider, "
         "and on the machines (run there: "
         + command("check")
@@ -134,10 +176,10 @@ def _refused(pairs: Sequence[_NodePair], port: int) -> Problem:
         _ends(pairs),
         f"overlay traffic ({port}/udp) is lost between some nodes, and arrives from addresses that "
         "no node has",
-        reasons,
+        reasons + _avoided(pairs),
         f"if {source} is your router, switch its masquerading off for {port}/udp, or add "
-        f'data_path_sources = ["{source}"] to {_SETTINGS} on {name} and run there: '
-        + _RESTART
+        f'data_path_sources = ["{source}"] to {SETTINGS} on {name} and run there: '
+        + RESTART
         + f". Otherwise, open {port}/udp between the nodes",
     )
 
@@ -152,7 +194,7 @@ def _mtu_too_small(pairs: Sequence[_NodePair], port: int) -> Problem:
         _ends(pairs),
         f"large packets to {port}/udp are lost between some nodes, so large answers hang",
         [f"{pair.path.largest} bytes pass {pair}, but not the full size" for pair in pairs],
-        f"add mtu = {size} to {_SETTINGS} on {where} and run there: " + _RESTART,
+        f"add mtu = {size} to {SETTINGS} on {where} and run there: " + RESTART,
     )
 
 

@@ -14,6 +14,12 @@ from manager.diagnosis.node_problems import full_disk_warnings
 from manager.queries.nodes import hostname_or_id
 
 _problem = partial(Problem, kind="cluster", name="managers")
+_AFTER_ADDRESS_CHANGE = (
+    "if the other managers have new addresses, too, give all their old ones back"
+    + OR
+    + "if those are gone, continue with this manager alone, and then let the other nodes leave and "
+    "join again: " + command("swarm", "init", "--force-new-cluster") + OR
+)
 
 
 def manager_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
@@ -37,11 +43,16 @@ def manager_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
             hostname_or_id(n) for n in nodes if n.role is Role.MANAGER and full_disk_warnings(n)
         ]
         free = f"free space on {format_names(full)}, whose disk was full" + OR if full else ""
+        moved = _address_change(snapshot) if len(voters) > 1 else ""
         yield _problem(
             severity="error",
             text="there is no leader; nothing in the cluster can be changed",
-            reasons=(f"a leader needs {quorum} of the {len(voters)} managers",),
+            reasons=(
+                f"a leader needs {quorum} of the {len(voters)} managers",
+                *filter(None, [moved]),
+            ),
             remedy=free
+            + (_AFTER_ADDRESS_CHANGE if moved else "")
             + "start the other managers. If they are permanently lost, see what one of the "
             "remaining managers has: "
             + command("swarm", "init", "--force-new-cluster", "--dry-run"),
@@ -79,6 +90,16 @@ def manager_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         + "promote other nodes in their place, after: "
         + command("node", "demote", *typed),
     )
+
+
+def _address_change(snapshot: ClusterSnapshot) -> str:
+    """Say so if the other managers know the one that answers by another address."""
+    own = snapshot.own
+    node = snapshot.view.get(Node, own.node_id) if own else None
+    stored = node.manager_status.addr if node and node.manager_status else ""
+    if own is None or stored in ("", own.address):
+        return ""
+    return f"the address of this manager has changed from {stored} to {own.address}"
 
 
 def _too_few_managers(count: int, nodes: Sequence[Node]) -> Iterator[Problem]:

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from common.legacy_messages import taken_port
+from common.model.cluster import Cluster
 from common.model.node import Node, NodeState, Role
 from common.model.remedy import OR, Words, command, join_remedies, shell_command, upgrade_remedy
 from common.model.service import Service
@@ -12,6 +13,7 @@ from common.model.task import Task
 from common.protocol.problem import Problem
 from common.reason_codes import Reason
 from common.release_versions import is_compatible
+from manager.ca import revocation
 from manager.diagnosis import constraint_advice
 from manager.diagnosis.advice import REASONS_MAX, format_names, start_node_remedy
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
@@ -68,33 +70,7 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
         )
         return
     if node.status.state is NodeState.DOWN:
-        kept = format_names(_only_files(view, node), REASONS_MAX)
-        volumes = f"it has the only files of {kept}" if kept else ""
-        newer = newer_copies.on_node(view, node.id)
-        again = replacement_node(view, node.id, name)
-        if not kept and not newer and again is not None and again.status.addr == node.status.addr:
-            yield problem(
-                severity="warning",
-                text="has joined again, and its earlier entry is left",
-                since=node.status.down_since or node.updated_at,
-                remedy=_removal(view, node),
-            )
-            return
-        start = start_node_remedy(node)
-        if install:
-            start = install + OR + start
-        yield problem(
-            severity="error",
-            text="is down",
-            since=node.status.down_since or node.updated_at,
-            reasons=(
-                *filter(None, (node.status.message, volumes)),
-                *(newer_copies.describe(*pair) for pair in [*newer.items()][:REASONS_MAX]),
-                *(f"its last warning: {one}" for one in (*full, *others)[:REASONS_MAX]),
-            ),
-            tried="its tasks move to other nodes, as soon as their services allow that",
-            remedy=start + ". If it is permanently gone: " + _if_gone(view, node),
-        )
+        yield _down_problem(view, node, install, [*full, *others])
         return
     if full:
         ways = delete_files_remedies(view, view.find(Task, node_id=node.id))
@@ -133,6 +109,49 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
         )
 
 
+def _down_problem(view: View, node: Node, install: Words, warnings: list[str]) -> Problem:
+    name = hostname_or_id(node)
+    problem = partial(Problem, kind="node", id=node.id, name=name)
+    if not (node.description.hostname or node.status.addr):
+        return problem(
+            severity="warning",
+            text="has begun to join, but has never connected",
+            since=node.status.down_since or node.updated_at,
+            remedy="if its join was interrupted, remove this entry: " + _removal(view, node),
+        )
+    kept = format_names(_only_files(view, node), REASONS_MAX)
+    volumes = f"it has the only files of {kept}" if kept else ""
+    newer = newer_copies.on_node(view, node.id)
+    again = replacement_node(view, node.id, name)
+    if not kept and not newer and again is not None and again.status.addr == node.status.addr:
+        return problem(
+            severity="warning",
+            text="has joined again, and its earlier entry is left",
+            since=node.status.down_since or node.updated_at,
+            remedy=_removal(view, node),
+        )
+    start = start_node_remedy(node)
+    if _is_dropped_manager(view, node):
+        start += (
+            ". If it and the managers have new addresses, let it join again, which keeps its "
+            "volumes. First run there: " + command("swarm", "leave", "--force")
+        )
+    if install:
+        start = install + OR + start
+    return problem(
+        severity="error",
+        text="is down",
+        since=node.status.down_since or node.updated_at,
+        reasons=(
+            *filter(None, (node.status.message, volumes)),
+            *(newer_copies.describe(*pair) for pair in [*newer.items()][:REASONS_MAX]),
+            *(f"its last warning: {one}" for one in warnings[:REASONS_MAX]),
+        ),
+        tried="its tasks move to other nodes, as soon as their services allow that",
+        remedy=start + ". If it is permanently gone: " + _if_gone(view, node),
+    )
+
+
 def has_taken_port_of(view: View, problem: Problem, service: Service) -> bool:
     """Whether `problem` is that of a node at which another program has a port of `service`."""
     node = view.get(Node, problem.id) if problem.reason_code == Reason.PORT_TAKEN else None
@@ -140,6 +159,14 @@ def has_taken_port_of(view: View, problem: Problem, service: Service) -> bool:
         return False
     ports = {f"{port.published_port}/{port.protocol}" for port in service.endpoint.ports}
     return not ports.isdisjoint(map(taken_port, node.description.warnings))
+
+
+def _is_dropped_manager(view: View, node: Node) -> bool:
+    """Whether `node` was a manager when the cluster was forced to go on without it."""
+    return node.status.reason is not Reason.NODE_LEFT and any(
+        revocation.was_manager(cluster, node.id) and not revocation.has_left_raft(cluster, node.id)
+        for cluster in view.find(Cluster)
+    )
 
 
 def _only_files(view: View, node: Node) -> list[str]:

@@ -46,6 +46,7 @@ from manager.queries.nodes import (
 )
 from manager.scheduler.filters import FilterKind, NodeFilter
 from manager.scheduler.task_resources import required_resources
+from manager.scheduler.unreached_nodes import uses_overlay
 from manager.specs import extensions
 from manager.specs.local_volumes import has_local_data
 from manager.store.view import View
@@ -86,6 +87,13 @@ def explain_unscheduled(
     if not refusals:
         return Advice(("the cluster has no node for it",), ("add a node",))
     refusals = [refusal for refusal in refusals if refusal.failed or not task.node_id]
+    fitting = [refusal.node for refusal in refusals if not refusal.failed]
+    if fitting and uses_overlay(task) and all(node.is_unreached for node in fitting):
+        names = format_names(map(hostname_or_id, fitting))
+        return Advice(
+            (f"there is room on {names}, but overlay traffic has never got there",),
+            ("see what blocks it: " + command("why"),),
+        )
     if not refusals or not refusals[0].failed:
         return Advice((), ("wait: a node can take it now",), passes=True)
     # If some node meets the constraints, it is not they that have to change.

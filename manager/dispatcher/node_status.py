@@ -7,12 +7,13 @@ from msgspec.structs import replace
 
 from common.model.cluster import Cluster
 from common.model.network import INGRESS
-from common.model.node import GONE, Node, NodeState, NodeStatus, Role
+from common.model.node import GONE, Node, NodeCheckResults, NodeState, NodeStatus, Role
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import Hello, ManagerAddress
 from common.reason_codes import Reason
 from manager.dispatcher.requests import network_attachments
 from manager.orchestrator.node_reconnect import keep_unreplaced_tasks
+from manager.store.node_version_checks import cluster_supports
 from manager.store.store import Tx, View
 
 HEARTBEAT_FAILURE = "heartbeat failure"
@@ -69,11 +70,19 @@ def set_ready(tx: Tx, node_id: str, hello: Hello) -> None:
             description=described,
             boot_id=hello.boot_id,
             listener=hello.listener,
-            checks=node.checks if hello.checks_paths else None,
+            checks=_initial_checks(tx, node) if hello.checks_paths else None,
         )
         tx.put(told)
         if node.index and node.status.state is NodeState.DOWN:
             keep_unreplaced_tasks(tx, replace(told, status=node.status))
+
+
+def _initial_checks(view: View, node: Node) -> NodeCheckResults | None:
+    """Mark a new node as unreached, if there are others that could reach it."""
+    if node.status.addr or not cluster_supports(view, "overlay_check"):
+        return node.checks
+    has_peers = any(other.status.state is NodeState.READY for other in view.all(Node))
+    return NodeCheckResults(is_unreached=True) if has_peers else None
 
 
 def set_refused(tx: Tx, node_id: str, hello: Hello, reason: str) -> None:

@@ -124,7 +124,8 @@ class Rebalancer:
             case Node() as node, old:
                 before = is_ready(old) if isinstance(old, Node) else False
                 labelled = isinstance(old, Node) and old.spec.labels != node.spec.labels
-                if event.action == "remove" or before != is_ready(node) or labelled:
+                reached = isinstance(old, Node) and old.is_unreached and not node.is_unreached
+                if event.action == "remove" or before != is_ready(node) or labelled or reached:
                     self._stirred = self._everything = True
             case Service() as service, _:
                 # A failed move would fail again, until the nodes or the service change.

@@ -83,6 +83,8 @@ class NodeSet:
         # Node id -> time since which the node's state is unknown, because it has not connected to
         # the leader yet.
         self._unknown: dict[str, dt.datetime] = {}
+        self.unreached: set[str] = set()  # ids of the ready nodes with `Node.is_unreached`
+        self._untried: dict[str, dt.datetime] = {}  # those whose probes have not failed, and since
         self.changes = 0  # total number of changes of nodes so far
         # Ids of the nodes that have changed, the newest last
         self._log = deque[str](maxlen=LOG_MAX)
@@ -160,6 +162,14 @@ class NodeSet:
             self._unknown.setdefault(node.id, node.updated_at)
         else:
             self._unknown.pop(node.id, None)
+        if node.is_unreached and is_ready(node):
+            self.unreached.add(node.id)
+        else:
+            self.unreached.discard(node.id)
+        if node.id in self.unreached and node.checks and not node.checks.lost:
+            self._untried.setdefault(node.id, node.updated_at)
+        else:
+            self._untried.pop(node.id, None)
         info.set_capacity(resource_amount(node.description.resources))
         self._touch(node.id)
 
@@ -209,6 +219,8 @@ class NodeSet:
             info.node = None
             self.sizes.forget(node_id)
             self._unknown.pop(node_id, None)
+            self._untried.pop(node_id, None)
+            self.unreached.discard(node_id)
             self._touch(node_id)
             self._tidy(info)
 
@@ -228,7 +240,12 @@ class NodeSet:
         Without this wait, the first nodes that connect to a new leader would get all new tasks. So
         the leader waits until half of the nodes are connected. It waits only for a short time,
         because some nodes may have failed together with the previous leader.
+
+        In the same way, it waits for the first probe of a node that has just become ready.
         """
+        for since in self._untried.values():
+            if since <= now < since + RETURN_MAX:
+                return since + RETURN_MAX
         if not self._unknown:
             return None
         self._sort_ready()

@@ -33,6 +33,7 @@ from manager.scheduler.spread import (
     spread_descriptors,
 )
 from manager.scheduler.task_resources import ResourceAmount
+from manager.scheduler.unreached_nodes import uses_overlay, without_unreached
 from manager.store.view import View
 
 # For a task that must be near a service: if at most this many nodes are near the service, only
@@ -83,6 +84,11 @@ def place_tasks(
             more, reason = place_tasks(nodes, tasks[1:], now, choices, among=among, room=room)
             placed |= more
         return placed, reason
+    if nodes.unreached and uses_overlay(first):
+        # A lack of room does not count: an update would move the only replica out of reach.
+        asked = filters_for_task(first, nodes.required_resources(first), nodes, must)
+        lasting = [each for each in asked if each.need not in _HELD_BY_TASKS]
+        among = without_unreached(nodes.all() if among is None else among, lasting)
     # If the task has volumes, `tasks` contains no other task.
     if homes := [i for i in _homes(nodes, first, now) if among is None or i in among]:
         placed = _Group(

@@ -21,6 +21,7 @@ from manager.scheduler.nodeset import NodeSet
 from manager.scheduler.room_need import need_of_service
 from manager.scheduler.spread import spread_descriptors
 from manager.scheduler.task_resources import TaskResources, required_resources
+from manager.scheduler.unreached_nodes import uses_overlay
 from manager.specs.constraint import node_label
 
 Path = tuple[str, ...]
@@ -88,6 +89,7 @@ class _Search:
         self._filters: list[NodeFilter] = filters_for_task(first, self._need, nodes, rules)
         self._room = need_of_service(nodes, first)
         self._targets = targets
+        self._avoided = nodes.unreached if uses_overlay(first) else set()
         self._keys = spread_descriptors(first.spec.placement)
         # Node id -> tasks on it that may be moved, the newest last
         self._on: dict[str, list[Task]] = {}
@@ -146,6 +148,7 @@ class _Search:
 
     def _takes(self, info: NodeInfo) -> bool:
         wanted = self._targets is None or info.id in self._targets
+        wanted &= info.id not in self._avoided
         if info.room is not None:  # or the scheduler would prefer other nodes
             wanted &= not info.room.shortage(self._room, self._service_id, info.id)
         return wanted and passes_filters(self._filters, info)

@@ -23,7 +23,13 @@ class Gate(msgspec.Struct, frozen=True):
     fields: dict[str, tuple[str, ...]] = {}
 
 
-GATES: dict[str, Gate] = {}
+GATES: dict[str, Gate] = {
+    "overlay_check": Gate(
+        "0.8.0",
+        "overlay checks of new nodes",
+        fields={"Node": ("checks.is_unreached", "checks.connects_from")},
+    ),
+}
 
 # The store looks for new fields only in these kinds, so that other writes stay cheap.
 GATED_KINDS = {kind for gate in GATES.values() for kind in gate.fields}

@@ -26,6 +26,7 @@ from node.host.address import (
     source_address,
     split_host_port,
 )
+from node.membership import overlay_check
 from node.membership.addresses.address_selection import (
     bind_for_new_member,
     bind_in_thread,
@@ -41,8 +42,8 @@ from node.membership.swarm_lifecycle import WELCOME_S, Swarm
 log = logging.getLogger(__name__)
 
 
-async def join_cluster(swarm: Swarm, asked: JoinRequest) -> None:
-    """Join the cluster of `asked.join_token`. The token decides the node's role."""
+async def join_cluster(swarm: Swarm, asked: JoinRequest) -> list[str]:
+    """Join the cluster of `asked.join_token`, which decides the node's role. Return warnings."""
     async with swarm.command_lock():
         token = join_tokens.parse(asked.join_token)
         config = swarm.deps.config
@@ -71,10 +72,13 @@ async def join_cluster(swarm: Swarm, asked: JoinRequest) -> None:
                 certificate=issued.certificate.encode(),
                 key=key,
             )
-            await _complete_join(swarm, state, credentials)
+            member = await _complete_join(swarm, state, credentials)
+        return await overlay_check.fetch_warnings(member.trust.client, remote)
 
 
-async def _complete_join(swarm: Swarm, state: NodeIdentity, credentials: Credentials) -> None:
+async def _complete_join(
+    swarm: Swarm, state: NodeIdentity, credentials: Credentials
+) -> ClusterMembership:
     files, member = swarm.deps.files, None
     try:
         member = ClusterMembership(swarm.deps, state, credentials)
@@ -86,9 +90,11 @@ async def _complete_join(swarm: Swarm, state: NodeIdentity, credentials: Credent
                 partial(bind_for_new_member, state.listen, swarm.deps.config)
             )
             await member.listen(MANAGER, bound)
+        # From here on, the next daemon completes the join if this one is killed. Otherwise, a Raft
+        # member would be left, and the leader would refuse its address to the next attempt.
+        await run_in_thread_shielded(files.save_state, state)
+        if member.trust.role == MANAGER:
             await member.raft.join()
-        else:
-            await run_in_thread_shielded(files.save_state, state)
     except BaseException:
         is_manager = member is not None and member.trust.role == MANAGER
         await _abandon(state, credentials, is_manager=is_manager)
@@ -99,6 +105,7 @@ async def _complete_join(swarm: Swarm, state: NodeIdentity, credentials: Credent
     swarm.run(member)
     await _wait_joined(swarm, member)
     log.info("joined a cluster", extra={"cluster": state.cluster_id, "node": state.node_id})
+    return member
 
 
 async def _wait_joined(swarm: Swarm, member: ClusterMembership) -> None:

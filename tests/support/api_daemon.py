@@ -120,6 +120,7 @@ def manager_on(store: Any, ids: IdGenerator) -> Any:
         port_faults=[],
         resource_reports={},
         node_pressure={},
+        address="127.0.0.1:2377",
         route_monitor=monitor,
         route_traffic=_no_usage,
         route_counters=_no_usage,

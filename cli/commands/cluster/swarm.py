@@ -150,6 +150,8 @@ def init(
     click.echo("To add a worker to this swarm, run the following command on it:\n")
     click.echo(f"{_join_command(client, 'Worker')}\n")
     click.echo("To add a manager, run: shoal swarm join-token manager")
+    if not (advertise_addr or data_path_addr or force_new_cluster):
+        _name_other_addresses(client.get(f"/nodes/{node_id}"))
     if given["backup"] not in (None, "0"):
         click.echo()
         print_backup_hint(client)
@@ -190,7 +192,7 @@ def join(
             f"{missing} is missing. This shows the whole command on a manager: "
             "shoal swarm join-token worker"
         )
-    client.post(
+    answer = client.post(
         "/swarm/join",
         {
             "ListenAddr": listen_addr,
@@ -203,6 +205,8 @@ def join(
     )
     manager = client.get("/info")["Swarm"]["ControlAvailable"]
     click.echo(f"This node joined a swarm as a {'manager' if manager else 'worker'}.")
+    for warning in (answer or {}).get("Warnings", ()):
+        click.echo(f"Warning: {warning}", err=True)
 
 
 @swarm.command("join-token")
@@ -348,6 +352,19 @@ def _show_unlock_key(client: Client) -> None:
         f"key:\n\n    {_unlock_key(client)}\n\n"
         "Keep the key in a password manager: without it the manager cannot be started again."
     )
+
+
+def _name_other_addresses(node: dict[str, Any]) -> None:
+    """Say so if the daemon had a choice: the default route need not lead to the other machines."""
+    taken = node["ManagerStatus"]["Addr"].rpartition(":")[0]
+    own = node.get("Description", {}).get("Addresses4", ())
+    if taken in own and (others := [address for address in own if address != taken]):
+        click.echo(
+            f"\nNote: this node advertises {taken}, and not {', '.join(others)}. If the other "
+            "machines reach it only at another address, set advertise_addr in "
+            "/etc/shoal/shoald.toml, and run: systemctl reload shoald",
+            err=True,
+        )
 
 
 def _join_command(client: Client, role: str) -> str:

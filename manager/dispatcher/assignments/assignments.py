@@ -383,9 +383,10 @@ class Assignments:
 
     def _put_node(self, node: Node) -> None:
         before = self.index.is_node_down(node.id), self.index.node_boot_id(node.id)
+        is_reached_now = self.index.is_node_unreached(node.id) and not node.is_unreached
         self.index.nodes[node.id] = node
         self._endpoints.put_node(node)
-        if self.index.is_node_down(node.id) or before != (False, node.boot_id):
+        if self.index.is_node_down(node.id) or before != (False, node.boot_id) or is_reached_now:
             self._refresh_node(node.id)
 
     def _refresh_node(self, node_id: str) -> None:

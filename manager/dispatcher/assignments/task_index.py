@@ -24,7 +24,8 @@ class TaskIndex:
         self._of_node: dict[str, dict[str, None]] = {}
         self._of_service: dict[str, dict[str, None]] = {}
         self._of_digest: dict[str, dict[str, None]] = {}  # running tasks, by their image's digest
-        self._silent: dict[str, dict[str, None]] = {}  # service id -> its tasks on silent nodes
+        # Service id -> its tasks on nodes that are silent, or that the overlay has never reached
+        self._silent: dict[str, dict[str, None]] = {}
         self.traffic: dict[
             str, AllowedTraffic
         ] = {}  # for these tasks, as of the last `update_allowed_traffic`
@@ -44,7 +45,8 @@ class TaskIndex:
             self.unsettled.add(task.id)
         else:
             self.unsettled.discard(task.id)
-        self._note(task, is_silent=self.is_node_silent(task.node_id) and task.status.state.on_node)
+        is_silent = self.is_node_silent(task.node_id) or self.is_node_unreached(task.node_id)
+        self._note(task, is_silent=is_silent and task.status.state.on_node)
 
     def remove(self, task: Task) -> None:
         del self.tasks[task.id]
@@ -83,6 +85,9 @@ class TaskIndex:
         """Whether the node is down, but has not said that it stops its containers."""
         return node_id in self.nodes and self.nodes[node_id].status.awaited_until is not None
 
+    def is_node_unreached(self, node_id: str) -> bool:
+        return not self.is_node_down(node_id) and self.nodes[node_id].is_unreached
+
     def is_node_down(self, node_id: str) -> bool:
         return node_id not in self.nodes or self.nodes[node_id].status.state is NodeState.DOWN
 
@@ -91,11 +96,16 @@ class TaskIndex:
 
     def is_serving(self, task: Task) -> bool:
         """Whether the task gets new requests."""
+        if self.is_node_unreached(task.node_id):
+            is_needed = self.traffic.get(task.id) is AllowedTraffic.ALL
+            return is_needed and endpoint_entries.is_serving(task, self.node_boot_id(task.node_id))
         return self._is_working(task) or self.traffic.get(task.id) is AllowedTraffic.ALL
 
     def _is_working(self, task: Task) -> bool:
-        boot_id = self.node_boot_id(task.node_id)
-        return endpoint_entries.is_serving(task, boot_id) and not self.is_node_down(task.node_id)
+        if self.is_node_down(task.node_id):
+            return False
+        node = self.nodes[task.node_id]
+        return endpoint_entries.is_serving(task, node.boot_id) and not node.is_unreached
 
     def serving_tasks(self, service_id: str) -> Iterator[Task]:
         return filter(self.is_serving, self.tasks_of_service(service_id))

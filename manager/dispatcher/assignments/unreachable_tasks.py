@@ -7,7 +7,7 @@ import datetime as dt
 import enum
 from collections.abc import Iterable
 
-from common.model.node import Node
+from common.model.node import Node, NodeState
 from common.model.task import Task, TaskState
 from manager.specs.local_volumes import has_local_data
 
@@ -21,11 +21,13 @@ class AllowedTraffic(enum.Enum):
 def allowed_traffic(
     task: Task, node: Node, slot: Iterable[Task], *, is_served: bool
 ) -> AllowedTraffic:
-    """Return which connections lead to `task` on the silent `node`.
+    """Return which connections lead to `task` on the silent or unreached `node`.
 
     `slot` has the tasks of its slot. `is_served`: whether its service has a working task on a node
-    that is not down.
+    that is neither down nor unreached.
     """
+    if node.is_unreached and node.status.state is not NodeState.DOWN:
+        return AllowedTraffic.OPEN if is_served else AllowedTraffic.ALL
     since = node.status.down_since or node.updated_at
     is_wanted = task.desired_state.to_run
     if is_served or (not is_wanted and any(_replaces(other, task, since) for other in slot)):

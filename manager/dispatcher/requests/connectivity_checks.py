@@ -2,10 +2,13 @@
 
 The leader chooses the peers, because it knows which nodes can answer: not those that are down or
 still joining. A node's work does not grow with the cluster.
+
+A new node is unreached until one of its probes has passed to a witness: a node that is not.
 """
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -20,6 +23,7 @@ from common.model.node import Node, NodeCheckResults, NodeState, UnreachablePeer
 from common.protocol import validate_agent_reports
 from common.protocol.overlay_probes import SAMPLES, PathCheck, PathReport
 from common.protocol.timeouts import ANSWER_S, WORK_S
+from manager.store.node_version_checks import cluster_supports
 from manager.store.store import Store, Tx
 
 log = logging.getLogger(__name__)
@@ -32,6 +36,10 @@ LOST_MAX = 3  # maximum number of lost paths that a node tries again, and that a
 MISSES = 3  # a path counts as lost after this many checks in a row
 LOSS_CHECKS = 5  # a path is lossy once `MISSES` of so many checks lost packets, and until none did
 CLOCK_S = 5  # clocks may differ by less than this many seconds
+# A join waits for the first probes. So while a node cannot send them yet, or is unreached, this
+# many checks of its session follow each other quickly.
+QUICK_CHECKS = 20
+QUICK_S = 0.02  # each pause between them is this much longer than the last
 
 
 def clock_offset(asked: float, report: PathReport, answered: float, known: int) -> int:
@@ -58,6 +66,7 @@ class _MissedProbes:
 @dataclass
 class _Session:
     send: Callable[[PathCheck], None]
+    source: str  # the address from which the node has connected
     reports: int = 0
     last: PathReport | None = None
     misses: dict[str, _MissedProbes] = field(default_factory=dict)
@@ -66,6 +75,10 @@ class _Session:
     answer: asyncio.Future[PathReport] | None = None
     number: int = 0
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)  # one request at a time
+
+    @property
+    def can_probe(self) -> bool:
+        return self.last is not None and self.last.probes
 
 
 class ConnectivityChecks:
@@ -81,18 +94,22 @@ class ConnectivityChecks:
         self._mtu = 0
         self._stale_at = 0.0
 
-    async def run(self, node_id: str, send: Callable[[PathCheck], None]) -> None:
+    async def run(self, node_id: str, send: Callable[[PathCheck], None], source: str = "") -> None:
         """Check a node regularly, until cancelled at the end of its session."""
-        session = self._sessions[node_id] = _Session(send)
+        session = self._sessions[node_id] = _Session(send, source)
         try:
-            while True:
+            for count in itertools.count(1):
                 try:
                     async with session.turn:
                         await self._check(node_id, session)
                 except (TimeoutError, ShoalError) as error:
                     log.info("no check of the paths of node %s: %r", node_id, error)
                 wait_s = max(CHECK_S, len(self._sessions) / CHECKS_PER_S)
-                if any(miss.count < MISSES for miss in session.misses.values()):
+                node = self._store.view().get(Node, node_id)
+                is_unreached = node is not None and node.is_unreached
+                if count < QUICK_CHECKS and (is_unreached or not session.can_probe):
+                    wait_s = QUICK_S * count
+                elif is_unreached or any(miss.count < MISSES for miss in session.misses.values()):
                     wait_s *= SUSPECT_SHARE
                 await asyncio.sleep(wait_s * self._rng.uniform(0.8, 1.2))
         finally:
@@ -119,7 +136,7 @@ class ConnectivityChecks:
 
         async def prepare(node_id: str, session: _Session) -> None:
             # A new node answers probes only after a check, and may lower the cluster's MTU.
-            if not (session.last and session.last.probes):
+            if not session.can_probe:
                 await self._check(node_id, session)
 
         async def probe(node_id: str, session: _Session) -> None:
@@ -154,7 +171,11 @@ class ConnectivityChecks:
             return
         known = node.checks or NodeCheckResults()
         was_lost = [path.node_id for path in known.lost]
-        peers = self._peers(node_id, [*was_lost, *session.misses, *session.losses])
+        witnesses = self._witnesses() if known.is_unreached else []
+        drawn = self._rng.sample(witnesses, min(NEW_PEERS, len(witnesses)))
+        peers = self._peers(node_id, [*was_lost, *session.misses, *session.losses, *drawn])
+        if known.is_unreached:  # two new nodes may reach only each other
+            peers = {index: peer for index, peer in peers.items() if peer[0] in witnesses}
         asked = self._clock.now().timestamp()
         report = await self._request_report(session, peers)
         answered = self._clock.now().timestamp()
@@ -162,6 +183,9 @@ class ConnectivityChecks:
         before, session.misses = session.misses, {}
         if not report.probes:
             peers = {}
+        has_passed = any(report.lost.get(index) != 0 for index in peers)
+        cannot_tell = not witnesses or (report.mtu and not report.probes)  # no packet socket
+        is_unreached = known.is_unreached and not has_passed and not cannot_tell
         lost = []
         for index, (id, peer) in peers.items():
             if (
@@ -169,7 +193,7 @@ class ConnectivityChecks:
                 and self._sessions.get(id) is peer
                 and len(session.misses) < LOST_MAX
             ):
-                session.misses[id] = miss = _missed(before.get(id), peer)
+                session.misses[id] = miss = _missed(before.get(id), peer, is_unreached)
                 if miss.count >= MISSES or id in was_lost:
                     there = peer.last.refused if peer.last else ()
                     path = UnreachablePeer(node_id=id, largest=report.lost[index])
@@ -181,17 +205,34 @@ class ConnectivityChecks:
         dropped = {id: report.dropped.get(index, 0) for index, (id, _) in peers.items()}
         session.losses = _add_losses(session.losses, dropped)
         lossy = (id for id, n in session.losses.items() if sum(n) >= MISSES or id in known.lossy)
+        names_source = lost and cluster_supports(self._store.view(), "overlay_check")
         found = NodeCheckResults(
             mtu=report.mtu or known.mtu,
             lost=tuple(sorted(lost[:LOST_MAX], key=lambda path: path.node_id)),
             lossy=tuple(sorted(lossy)),
             clock_s=clock_offset(asked, report, answered, known.clock_s),
             conntrack_full=report.conntrack_full,
+            is_unreached=is_unreached,
+            connects_from=session.source if names_source else "",
         )
         if found.mtu:
             self._mtu = min(self._mtu or found.mtu, found.mtu)
         if found != known:
             await self._store.update(partial(_store, node_id=node_id, checks=found))
+
+    def _witnesses(self) -> list[str]:
+        """Return the nodes with which a new node can prove itself, now or in a moment."""
+        unable = {
+            id
+            for id, session in self._sessions.items()
+            if not session.can_probe and session.reports >= QUICK_CHECKS
+        }
+        return [
+            node.id
+            for node in self._store.view().find(Node)
+            if node.index and not node.is_unreached and node.id not in unable
+            if node.status.state is not NodeState.DOWN
+        ]
 
     def _may_be_up(self, node_id: str) -> bool:
         node = self._store.view().get(Node, node_id)
@@ -212,16 +253,19 @@ class ConnectivityChecks:
         drawn = self._rng.sample(self._ids, min(NEW_PEERS + 1, len(self._ids)))
         for id in (*again, *[id for id in drawn if id != node_id][:NEW_PEERS]):
             node, peer = view.get(Node, id), self._sessions.get(id)
-            if node and peer and peer.last and peer.last.probes:
+            if node and peer and peer.can_probe:
                 found[node.index] = id, peer
         return found
 
 
-def _missed(before: _MissedProbes | None, peer: _Session) -> _MissedProbes:
-    """Count a check without an answer, if the peer has shown since the last one that it lives."""
+def _missed(before: _MissedProbes | None, peer: _Session, is_unreached: bool) -> _MissedProbes:
+    """Count a check without an answer, if the peer has shown since the last one that it lives.
+
+    For an unreached node, each check counts, because its join waits for the result.
+    """
     if before is None or before.peer is not peer:
         return _MissedProbes(peer, peer.reports)
-    if peer.reports == before.reports:
+    if peer.reports == before.reports and not is_unreached:
         return before
     return _MissedProbes(peer, peer.reports, before.count + 1)
 

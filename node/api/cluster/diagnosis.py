@@ -253,6 +253,7 @@ async def _changes(manager: "Manager", clock: Clock) -> AsyncGenerator[object, N
 
 def _snapshot(manager: "Manager", clock: Clock) -> "ClusterSnapshot":
     # Imported on first use, because only managers need them.
+    from common.protocol.dispatcher import ManagerAddress
     from manager.api.manager_status import list_managers
     from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 
@@ -265,6 +266,7 @@ def _snapshot(manager: "Manager", clock: Clock) -> "ClusterSnapshot":
         manager.port_faults,
         manager.resource_reports,
         manager.node_pressure,
+        own=ManagerAddress(node_id=manager.node_id, address=manager.address),
     )
 
 

@@ -58,7 +58,9 @@ class SwarmRoutes:
         from node.membership.join_cluster import join_cluster
 
         self._refuse_member()
-        await join_cluster(self._daemon.load_swarm(), await params.read_body(request, JoinRequest))
+        asked = await params.read_body(request, JoinRequest)
+        if warnings := await join_cluster(self._daemon.load_swarm(), asked):
+            return json_response({"Warnings": warnings})
         return web.Response(status=200)
 
     def _refuse_member(self) -> None:

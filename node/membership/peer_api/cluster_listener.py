@@ -40,6 +40,7 @@ from manager.manager import Manager
 from node.host.daemon_limits import API_BODY_LIMIT
 from node.listeners.cluster_server import ClusterServer, mark_authenticated
 from node.listeners.leader_proxy import LEADER_WAIT_S, NOT_LEADER
+from node.membership import overlay_check
 from node.membership.addresses import clone_detection
 from node.membership.peer_api import (
     authorization,
@@ -131,6 +132,7 @@ class ClusterListener:
         demote = lead(object, lambda manager, node, _: manager.demote_leaving_manager(node))
         leave = lead(LeaveRequest, lambda manager, node, how: manager.mark_node_down(node, how))
         pause = lead(object, lambda manager, node, _: manager.extend_node_grace(node))
+        overlay = lead(object, overlay_check.answer)
         return [
             Route("GET", layer_transfer.PATH, AllowedCallers.NODE, ServedBy.NODE, self._layer),
             Route("POST", OFFER_PATH, AllowedCallers.NODE, ServedBy.NODE, self._image_offer),
@@ -187,6 +189,7 @@ class ClusterListener:
             Route("POST", "/raft/leave", AllowedCallers.NODE, ServedBy.LEADER, demote),
             Route("POST", "/node/leave", AllowedCallers.NODE, ServedBy.LEADER, leave),
             Route("POST", "/node/pause", AllowedCallers.NODE, ServedBy.LEADER, pause),
+            Route("POST", overlay_check.PATH, AllowedCallers.NODE, ServedBy.LEADER, overlay),
             Route(
                 "POST",
                 audit.PATH,
@@ -388,9 +391,8 @@ class ClusterListener:
             await manager.authority.record_certificate_use(
                 caller, authorization.peer_fingerprint(request)
             )
-        return await self._serve(
-            request, lambda stream: manager.serve_agent(caller.node_id, stream), SESSION_LIMIT
-        )
+        serve = partial(manager.serve_agent, caller.node_id, source=request.remote or "")
+        return await self._serve(request, serve, SESSION_LIMIT)
 
     async def _api_socket(self, request: web.Request, caller: Identity) -> web.StreamResponse:
         node_id, task_id = caller.node_id, request.match_info["task"]

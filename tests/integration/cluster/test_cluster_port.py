@@ -40,6 +40,7 @@ AT_MANAGERS = {
     "POST /raft/leave": NODES,
     "POST /node/leave": NODES,
     "POST /node/pause": NODES,
+    "POST /node/overlay": NODES,
     f"POST {audit.PATH}": NODES,
     "GET /session": NODES,
     f"GET {api_socket.PATH}": NODES,

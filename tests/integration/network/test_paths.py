@@ -156,6 +156,39 @@ def test_a_published_port_that_does_not_answer_is_an_error(lab: Cluster) -> None
     all_is_well(lab)
 
 
+@pytest.mark.release_check
+def test_a_node_behind_nat_gets_no_visitors(lab: Cluster) -> None:
+    first, second = lab.machines
+    private, old = "172.29.0.2", second.api.get("/info")["Swarm"]["NodeID"]
+    second.api.post("/swarm/leave")
+    first.api.delete(f"/nodes/{old}", force=True)
+    # The machine is its own router: the others see only the address on the lab's network.
+    second.exec("ip", "address", "add", f"{private}/32", "dev", "eth0")
+    restart(second)  # it reports a new address only after a while
+    public = str(lab.switch.address.network[200])
+    first.exec("ip", "route", "add", public, "via", second.ip)
+    first.exec("ip", "route", "add", "blackhole", private)
+    out = f"ip daddr {first.ip} snat to {public}"
+    chain = f"chain out {{ type nat hook postrouting priority 0; {out}; }}"
+    second.exec("nft", f"table ip home {{ {chain}; }}")
+    token = first.api.get("/swarm")["JoinTokens"]["Worker"]
+    said = shoal(second, "swarm", "join", "--advertise-addr", private, "--token", token, first.ip)
+    assert f"m2 advertises {private}, but its connection comes from {public}" in said
+    problem(lab, "m2 is behind NAT")
+
+    options = "--no-resolve-image --name all --mode global -p 8081:80 --stop-grace-period 0s"
+    shoal(first, "service", "create", *options.split(), "busybox:latest", "sh", "-c", SERVER)
+    for _ in range(10):
+        url = f"http://{first.ip}:8081/big"
+        lab.switch.run(["timeout", "10", "busybox", "wget", "-Y", "off", "-qO-", url])
+    first.api.delete("/services/all")
+
+    second.exec("nft", "delete table ip home")
+    second.settings["advertise_addr"] = second.ip
+    restart(second)
+    all_is_well(lab)
+
+
 def test_running_containers_follow_the_smallest_mtu(lab: Cluster) -> None:
     for mtu in (1400, 1500):
         lab.switch.run(["ip", "link", "set", "m2", "mtu", str(mtu)])

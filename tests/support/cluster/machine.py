@@ -54,6 +54,7 @@ class Machine:
         self.directories: dict[str, Path] = {}  # see `make_directory`
         self.is_on = False
         self.is_cut_off = False
+        self.overlay_segment = ""  # probes pass only between machines with the same value
         self.shim = Shim(self)
         self.networks = KernelNetworks()
         self.daemon_processes: list[DaemonProcess] = []

@@ -66,6 +66,7 @@ class SimulatedNetworks(NetworkController):
             machine.networks.node_index
             for machine in self._host.cluster.machines
             if network.reaches(self._host.address, machine.address)
+            if machine.overlay_segment == self._host.overlay_segment
         }
         lost = {index: 0 for index in check.peers if index not in answering}
         now = self._clock.now().timestamp()

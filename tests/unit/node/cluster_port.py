@@ -70,7 +70,7 @@ class Managers:
         if identity.node_id == "removed":
             raise node_removed_error(identity.node_id)
 
-    async def serve_agent(self, node_id: str, stream: Stream) -> None:
+    async def serve_agent(self, node_id: str, stream: Stream, source: str) -> None:
         self.served.append(node_id)
         await stream.send(b"welcome")
 

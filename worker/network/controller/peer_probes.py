@@ -22,8 +22,10 @@ from worker.network.ingress.nat_table import mesh_mac_bytes
 _ETHERTYPE = 0x88B5  # IEEE 802 leaves this number to local use
 _HEAD = struct.Struct("!BQH")  # kind, number of the attempt, size of the packet between the nodes
 _PROBE, _ANSWER = 1, 2
-_ATTEMPTS = 3
 _WAIT_S = 0.5  # for the answers of one attempt
+# The share of that time for each attempt. The first ones are short, because a join waits for them,
+# and they are lost until both nodes know each other's address.
+_ATTEMPTS = (0.05, 0.05, 0.1, 0.2, 0.6, 1, 1)
 _HEARD_S = 10.0  # a node counts as heard for this many seconds after its probe
 # Sizes that are tried after a full-size probe was lost: the MTUs of usual links and tunnels.
 _SIZES = (9000, 8000, 1500, 1492, 1480, 1460, 1450, 1420, 1400, 1390, 1350, 1280, 1200, 1000, 576)
@@ -98,17 +100,16 @@ class PeerProber:
         self._heard.setdefault(mesh_mac_bytes(index), -math.inf)
         number, answered = self._rng.getrandbits(64), asyncio.Event()
         self._waiting[number] = 0, answered
-        sizes = [full]
+        smaller = [size for size in _SIZES if size < full]
         try:
-            for _ in range(_ATTEMPTS):
-                for size in sizes:
+            for share in _ATTEMPTS:
+                for size in [full] if share < 1 else [full, *smaller]:
                     self._send(mesh_mac_bytes(index), _PROBE, number, size)
-                async with at_most(_WAIT_S):
+                async with at_most(_WAIT_S * share):
                     while self._waiting[number][0] < full:
                         await answered.wait()
                         answered.clear()
                     break
-                sizes = [full, *(size for size in _SIZES if size < full)]
             return self._waiting[number][0]
         finally:
             del self._waiting[number]

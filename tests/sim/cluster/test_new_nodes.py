@@ -1,0 +1,119 @@
+"""Joins nodes that the overlay does not reach, renumbers managers, and interrupts joins."""
+
+import asyncio
+
+import pytest
+
+from common.model.node import Node, NodeState
+from node.membership import raft_membership
+from tests.support.cluster.cluster import WITH_PEERS, simulated_cluster
+from tests.support.cluster.overlay import SimulatedNetworks
+from tests.support.cluster.visitors import serving
+
+
+def hosts(processes, service):
+    return sorted(process.machine.name for process in processes if process.service == service)
+
+
+async def words_of(cluster, line):
+    return " ".join((await cluster.attempt(line)).output.split())
+
+
+async def test_unreached_nodes_get_no_visitors_until_a_probe_passes():
+    async with simulated_cluster() as cluster:
+        await cluster.shoal("service create --name all --mode global -p 81:80 web:1")
+        for name in ("w1", "w2"):  # they reach each other
+            (await cluster.add_machine(name)).overlay_segment = "home"
+            joined = await cluster.join(name)
+            assert joined.exit_code == 0
+            assert "4789/udp is blocked" in joined.stderr
+        await cluster.shoal("network create -d overlay app")
+        for options in (
+            "web --replicas 2 -p 80:80",
+            "one --network app --replicas-max-per-node 1",
+            "plain --replicas 3",
+            "pinned -p 82:80 --constraint node.hostname==w1",
+        ):
+            await cluster.shoal(f"service create --name {options} web:1")
+        await cluster["m1"].restart_daemon()
+        await cluster.until(cluster.find_leader)
+        await cluster.shoal("service update --force one")
+        assert hosts(cluster.running(), "web") == ["m1", "m1"]
+        assert hosts(cluster.running(), "one") == ["m1"]
+        assert hosts(cluster.running(), "plain") == ["m1", "w1", "w2"]
+        assert hosts(cluster.running(), "all") == ["m1", "w1", "w2"]
+        assert hosts(serving(cluster), "all") == ["m1"]
+        assert hosts(serving(cluster), "pinned") == ["w1"]
+        await cluster.shoal("service scale --detach one=2")
+        await asyncio.sleep(20)
+        why = await words_of(cluster, "why one")
+        assert "avoid the new node w1" in why
+        assert "can take it now" not in why
+
+        cluster["w1"].overlay_segment = ""
+        await cluster.until(lambda: hosts(serving(cluster), "all") == ["m1", "w1"], 5)
+        await cluster.until(lambda: hosts(serving(cluster), "one") == ["m1", "w1"], 5)
+
+
+@pytest.mark.parametrize(("probe_s", "join_waits"), [(3, True), (0.5, False)])
+async def test_a_service_right_after_a_join_is_spread(monkeypatch, probe_s, join_waits):
+    check_paths = SimulatedNetworks.check_paths
+
+    async def slow_check(self, check):
+        await asyncio.sleep(probe_s if check.peers else 0)
+        return await check_paths(self, check)
+
+    monkeypatch.setattr(SimulatedNetworks, "check_paths", slow_check)
+    async with simulated_cluster() as cluster:
+        if not join_waits:  # the manager does not know this path
+            monkeypatch.setattr("node.membership.overlay_check.PATH", "/unknown")
+        await cluster.add_machine("w1")
+        assert not (await cluster.join("w1")).stderr
+        await cluster.shoal("service create --name web --replicas 2 -p 80:80 web:1")
+        assert hosts(serving(cluster), "web") == ["m1", "w1"]
+
+
+@pytest.mark.release_check
+async def test_the_advice_for_renumbered_managers_ends_the_outage():
+    async with simulated_cluster(managers=2) as cluster:
+        await cluster.shoal(
+            "service create --name db --mount src=data,dst=/data --constraint node.hostname==m2 db"
+        )
+        for machine in cluster.machines:
+            machine.power_off()
+        for machine in cluster.machines:
+            machine.address += "0"
+            await machine.start()
+        await asyncio.sleep(5)
+        why = await words_of(cluster, "why")
+        assert "changed from 192.0.2.1:2377 to 192.0.2.10:2377" in why
+        await cluster.shoal("swarm init --force-new-cluster", on="m1")
+        old = cluster["m2"].node_id
+        await cluster.until(lambda: cluster.view().get(Node, old).status.state is NodeState.DOWN)
+        assert "swarm leave --force" in await words_of(cluster, "why")
+        await cluster.shoal("swarm leave --force", on="m2")
+        assert (await cluster.join("m2", "manager")).exit_code == 0
+        await cluster.until(lambda: hosts(serving(cluster), "db") == ["m2"], 60)
+
+
+async def test_a_daemon_that_is_killed_while_it_joins_becomes_a_manager(monkeypatch):
+    async def kill(*_):
+        machine.kill_daemon()
+        await asyncio.sleep(0)
+
+    async with simulated_cluster(raft=WITH_PEERS) as cluster:
+        machine = await cluster.add_machine("m2")
+        with monkeypatch.context() as patch:
+            patch.setattr(raft_membership, "run_in_thread_shielded", kill)  # once Raft has it
+            assert (await cluster.join("m2", "manager")).exit_code == 1
+        await machine.start()
+        await cluster.until(lambda: machine.manager and machine.manager.leader_address, 30)
+        members = {member.node_id for member in cluster.manager.raft.status.members}
+        assert members == {cluster["m1"].node_id, machine.node_id}
+
+
+async def test_init_names_the_addresses_that_it_has_not_taken():
+    async with simulated_cluster(managers=0) as cluster:
+        machine = await cluster.add_machine("m1")
+        machine.description["addresses4"] = (machine.address, "198.51.100.1")
+        assert "192.0.2.1, and not 198.51.100.1" in (await cluster.shoal("swarm init")).stderr
