@@ -12,13 +12,10 @@ import socket
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import IO, TYPE_CHECKING, Any, TypeVar
+from typing import IO, Any, Protocol, TypeVar
 
 from cli.client.errors import CliError, ConnectionLost, MalformedResponse
 from cli.client.retry import this_thread
-
-if TYPE_CHECKING:
-    from cli.client.watchdog import Watchdog
 
 T = TypeVar("T")
 Body = bytes | IO[bytes] | Iterable[bytes]
@@ -34,6 +31,14 @@ _WITHOUT_BODY = (204, 304)
 _KEEP_ALIVE = {"TCP_KEEPIDLE": 15, "TCP_KEEPALIVE": 15, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
 
 
+class _Watcher(Protocol):
+    """What a connection needs of a `Watchdog`."""
+
+    def watch(self, connection: "Connection") -> None: ...
+
+    def record_data(self) -> None: ...
+
+
 class Connection:
     """A connection for one request. Each subclass opens its socket in another way."""
 
@@ -42,7 +47,7 @@ class Connection:
     def __init__(self, timeout: float | None) -> None:
         self.timeout = timeout
         self.has_sent = False  # whether the daemon may have got the request
-        self.watchdog: Watchdog | None = None
+        self.watchdog: _Watcher | None = None
         self.can_fail_over = this_thread.can_fail_over  # as of its last use
         self.is_hijacked = False
         self._lost = ""  # why the connection has died
@@ -163,22 +168,30 @@ class TcpConnection(Connection):
 
     def _open_socket(self) -> socket.socket:
         """Connect in a thread, because `abort` could not interrupt that call."""
-        results: list[socket.socket | Exception] = []
+        opened: list[socket.socket] = []
+        errors: list[Exception] = []
 
         def dial() -> None:
             try:
-                results.append(socket.create_connection((self.name, self._port), self._connect_s))
+                opened.append(socket.create_connection((self.name, self._port), self._connect_s))
             except Exception as error:  # noqa: BLE001  raised below
-                results.append(error)
+                errors.append(error)
+            if self._lost:
+                close_opened()
             self._connect_ended.set()
-            if self._lost and isinstance(results[0], socket.socket):
-                results[0].close()
+
+        def close_opened() -> None:
+            for sock in opened:
+                sock.close()
 
         threading.Thread(target=dial, daemon=True).start()
         self._connect_ended.wait()
-        sock = ConnectionLost(self._lost) if self._lost else results[0]
-        if isinstance(sock, Exception):
-            raise sock
+        if self._lost:
+            close_opened()
+            raise ConnectionLost(self._lost)
+        if errors:
+            raise errors.pop()  # a reference cycle would keep the callers' responses open
+        [sock] = opened
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in _KEEP_ALIVE.items():

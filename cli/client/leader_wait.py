@@ -1,18 +1,15 @@
 """Repeats a request that a manager has refused for lack of a leader."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from cli.client.errors import ApiError, LeaderTimeout, NoResponse
-from cli.client.retry import SILENCE_S, ManagerRetry
-
-if TYPE_CHECKING:
-    from cli.client.client import Client
+from cli.client.retry import SILENCE_S, ManagerClient, ManagerRetry
 
 T = TypeVar("T")
 
 
-def retry_while_leaderless(client: "Client", ask: Callable[[], T], *, same_manager: bool) -> T:
+def retry_while_leaderless(client: ManagerClient, ask: Callable[[], T], *, same_manager: bool) -> T:
     """Retry the idempotent request `ask` while there is no leader. Raises LeaderTimeout.
 
     If another manager may take it, also retry it when it gets no response.

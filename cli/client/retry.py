@@ -3,18 +3,25 @@
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, TypeVar
+from typing import Protocol, TypeVar
 
 from cli.client.errors import ApiError, CliError, ConnectionLost, MalformedResponse
-
-if TYPE_CHECKING:
-    from cli.client.client import Client
 
 T = TypeVar("T")
 
 NOTICE_S = 3.0  # after so long, a command says what it waits for
 SILENCE_S = 60.0  # after so long without an answer, it gives up
 PAUSE_S = 0.25
+
+
+class ManagerClient(Protocol):
+    """What the loop needs of a `Client`."""
+
+    host: str
+    hosts: list[str]
+    note: Callable[[str], object]
+
+    def fail_over(self) -> None: ...
 
 
 class _ThreadState(threading.local):
@@ -33,7 +40,7 @@ class ManagerRetry:
 
     def __init__(
         self,
-        client: "Client",
+        client: ManagerClient,
         is_retryable: Callable[[Exception], bool],
         *,
         same_manager: bool = False,

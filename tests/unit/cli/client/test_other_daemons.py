@@ -108,7 +108,7 @@ def test_no_command_connects_without_the_check() -> None:
     agent = {"commands/images/build_session.py"}  # connects to the user's SSH agent
     uninstall = {"commands/host/uninstall.py"}  # only checks whether a daemon listens
     of_client = {"client/client.py", "client/ssh.py", "client/tls.py", "main.py"}
-    of_client |= {"client/connection.py", "client/failover.py"}
+    of_client |= {"client/connection.py", "client/failover.py", "client/watchdog.py"}
     migrate = {"commands/stacks/migrate.py"}  # changes Docker, and checks that it is Docker
     recover = {"machines/old_machine.py"}  # changes only the daemon that has the node's id
     assert found - console - agent - uninstall - migrate - recover == of_client
