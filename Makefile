@@ -92,7 +92,7 @@ FINDERS := sim outage-finder volume-finder project-finder route-finder release-f
 .PHONY: release-check
 release-check: ## all that a release needs: CI, long lab cases, finders, upgrades, CPU time, virtual machines (root; hours)
 	./.ci/run
-	SHOAL_TEST_CI=1 $(MAKE) --jobs=1 --keep-going MINUTES=10 lab-tests $(FINDERS) upgrade-test bench-regression vms
+	SHOAL_TEST_CI=1 $(MAKE) --jobs=1 --keep-going MINUTES=10 check lab-tests $(FINDERS) upgrade-test bench-regression vms
 
 ##@ Parts of CI
 
@@ -104,31 +104,34 @@ lint: setup ## ruff, mypy --strict, and no matching of messages
 	$(BIN)/mypy
 
 # Lab machines have the timers of real ones: on an overloaded computer, they would lose their leader, or take each other
-# for lost. So tests in real time run one kind after the other, and work without timers gets the CPU time that they leave.
+# for lost. So only one process of unit tests runs beside them, and work without timers gets the CPU time that is left.
 WHEN_IDLE := ./tests/support/when_idle.sh
 MAIN_TESTS := tests/integration/test_main_job.py
 SLOW_UNIT_TESTS := slow or sweep or extra_programs
 # `make test` has run the other cases of the main job.
 LAB_CASES_OF_CI := -m 'not release_check' -k 'extra_programs or not $(notdir $(MAIN_TESTS))'
 
-.PHONY: lint-when-idle quick-tests real-time-tests
+.PHONY: lint-when-idle quick-tests real-time-tests root-tests
 lint-when-idle: setup
 	@$(WHEN_IDLE) $(MAKE) lint
 
 quick-tests: setup
 	$(PYTEST) -m 'not extra_programs' $(MAIN_TESTS)
-	$(PYTEST) -n auto --dist worksteal -m 'not ($(SLOW_UNIT_TESTS))' tests/unit
+	$(PYTEST) -n auto --dist worksteal -m 'not ($(SLOW_UNIT_TESTS) or release_check)' tests/unit
 
 real-time-tests: setup test-programs conda-programs
-	@$(MAKE) --jobs=1 --keep-going --output-sync=none ARGS="$(LAB_CASES_OF_CI)" slow-tests kernel-tests lab-tests
+	@$(MAKE) --keep-going slow-tests root-tests
+
+root-tests:
+	@$(MAKE) --jobs=1 --keep-going --output-sync=none ARGS="$(LAB_CASES_OF_CI)" kernel-tests lab-tests
 
 .PHONY: sim-tests
 sim-tests: setup ## run the simulations, in the CPU time that nothing else wants
-	$(WHEN_IDLE) $(PYTEST) -n 2 --dist worksteal --timeout 1800 -m 'not release_check' tests/sim
+	$(WHEN_IDLE) $(PYTEST) -n 2 --dist worksteal --timeout 2400 -m 'not release_check' tests/sim
 
 .PHONY: slow-tests
 slow-tests: setup ## run the unit tests that `make test` leaves out
-	$(PYTEST) -n auto --dist worksteal -m '$(SLOW_UNIT_TESTS)' tests/unit
+	$(PYTEST) -m '($(SLOW_UNIT_TESTS)) and not release_check' tests/unit
 
 .PHONY: kernel-tests
 kernel-tests: setup ## test networks, images and mounts against the real kernel (root)

@@ -66,6 +66,7 @@ def test_a_restarted_manager_is_locked_until_it_gets_its_key(pair: list[Docker])
     assert first("ps", "-q") == container
 
 
+@pytest.mark.release_check
 def test_the_unlock_key_can_be_rotated_and_autolock_turned_off(pair: list[Docker]) -> None:
     first, _ = pair
     old = first("swarm", "unlock-key", "-q")

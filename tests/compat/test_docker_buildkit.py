@@ -242,6 +242,7 @@ def test_buildx_bake_builds_several_images_from_one_directory(
 
 
 @pytest.mark.skipif(not BUILDX.exists(), reason="docker-buildx is not installed")
+@pytest.mark.release_check
 def test_buildx_bake_can_run_many_builds_at_once(docker: Docker, tmp_path: Path) -> None:
     """All builds use one connection, although each needs several calls."""
     (tmp_path / "Dockerfile").write_text("FROM box:1\nARG N\nLABEL n=$N")

@@ -178,6 +178,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.release_check
 def test_without_quorum_writes_fail_and_reads_print_a_warning(two_managers: Cluster) -> None:
     first, second = two_managers.machines[:2]
     second.kill_daemon()

@@ -390,6 +390,7 @@ async def test_a_shutdown_does_not_wait_for_unreachable_managers(
         assert state() is NodeState.DOWN
 
 
+@pytest.mark.release_check
 async def test_one_of_three_managers_can_force_a_new_cluster(tmp_path: Path) -> None:
     """Data, certificates and tokens are kept.
 
@@ -548,6 +549,7 @@ def members_at(machine: Machine) -> set[str]:
 
 
 @pytest.mark.parametrize("moving", [(2,), (0,), (0, 1)], ids=["follower", "leader", "two of three"])
+@pytest.mark.release_check
 async def test_all_nodes_learn_the_new_addresses_of_managers(
     tmp_path: Path, moving: tuple[int, ...]
 ) -> None:

@@ -104,18 +104,16 @@ async def admitted(
     for name, credentials in callers.items():
         context = tls.client_context(machine.swarm.member.trust.root, credentials)
         context.check_hostname = False
-        for route in AT_ALL_NODES | AT_MANAGERS | FORWARDED:
-            method, path = route.format(digest="x", move="x", task="x").split()
-            url, body = f"https://{machine.address}{path}", b"{" if method == "POST" else None
-            async with (
-                aiohttp.ClientSession(headers=headers) as session,
-                session.request(method, url, data=body, ssl=context) as answer,
-            ):
-                text = await answer.text(errors="replace")
-            assert answer.status != 500, (name, route, text)
-            is_refused = answer.status in (403, 410) or "this node is not a manager" in text
-            if not is_refused or any(words in text for words in LATER_REFUSALS):
-                found.setdefault(route, set()).add(name)
+        async with aiohttp.ClientSession(headers=headers) as session:
+            for route in AT_ALL_NODES | AT_MANAGERS | FORWARDED:
+                method, path = route.format(digest="x", move="x", task="x").split()
+                url, body = f"https://{machine.address}{path}", b"{" if method == "POST" else None
+                async with session.request(method, url, data=body, ssl=context) as answer:
+                    text = await answer.text(errors="replace")
+                assert answer.status != 500, (name, route, text)
+                is_refused = answer.status in (403, 410) or "this node is not a manager" in text
+                if not is_refused or any(words in text for words in LATER_REFUSALS):
+                    found.setdefault(route, set()).add(name)
     return found
 
 

@@ -84,6 +84,7 @@ async def test_all_nodes_get_certificates_of_a_new_root_ca(tmp_path: Path) -> No
         await until("somebody leads", lambda: any(machine.leads for machine in made[:3]))
 
 
+@pytest.mark.release_check
 async def test_the_next_leader_continues_the_change_of_the_root_ca(tmp_path: Path) -> None:
     """Nodes that were away during the change can return."""
     async with machines(tmp_path, 4) as made:

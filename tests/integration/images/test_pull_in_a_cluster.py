@@ -148,6 +148,7 @@ def test_all_nodes_pull_a_private_image_with_the_login_of_the_service(
     wait_until(lambda: "'running'" in statuses(), "it runs with a login", 60)
 
 
+@pytest.mark.release_check
 def test_a_service_outlives_its_node_while_the_registry_hangs(
     machines: Cluster, docker: Docker, repository: str, tmp_path: Path
 ) -> None:
