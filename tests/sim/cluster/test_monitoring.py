@@ -1,11 +1,18 @@
-"""Follows the remedies of `shoal why` for nodes, and receives an alert."""
+"""Follows the remedies of `shoal why`, and receives an alert."""
 
 import asyncio
 import re
 
 from aiohttp import web
 
-from tests.sim.cluster.steps import json_rows, output_of, placing_on
+from tests.sim.cluster.steps import (
+    change_program,
+    deploy,
+    deploy_role,
+    json_rows,
+    output_of,
+    placing_on,
+)
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.network import INTERNET
 from tests.support.cluster.queries import only_process, runs_on
@@ -82,3 +89,23 @@ async def test_a_lasting_error_is_posted_and_the_url_stays_secret(caplog):
         assert actions == {"create", "test", "remove"}
         log = [vars(record) for record in caplog.records]
         assert "hunter2" not in f"{outputs} {records} {log}"
+
+
+async def test_the_rollback_of_a_bad_variable_works_for_the_owner_of_a_preview():
+    def crash_with_bad_font(process):
+        if process.env["FONT"] == "bad":
+            change_program(process, exits_after_s=30, exit_code=1)
+
+    async with simulated_cluster() as cluster:
+        owner = deploy_role("pr-*")
+        cluster.on_start = crash_with_bad_font
+        worker = {"image": "worker", "environment": {"FONT": "${FONT:-sans}"}}
+        await deploy(cluster, "pr-0", {"worker": worker}, caller=owner)
+        await cluster.shoal("stack env set pr-0 FONT=bad", caller=owner)
+        await asyncio.sleep(120)
+        problems = await json_rows(cluster, "why pr-0", caller=owner)
+        assert "shoal stack rollback pr-0" in str(problems)
+        await cluster.shoal("stack rollback pr-0", caller=owner)
+        assert only_process(cluster, "pr-0_worker").env["FONT"] == "sans"
+        await cluster.shoal("stack deploy pr-0", caller=owner)
+        assert only_process(cluster, "pr-0_worker").env["FONT"] == "sans"

@@ -14,7 +14,7 @@ from tests.sim.cluster.steps import (
     visiting,
 )
 from tests.support.cluster.cluster import simulated_cluster
-from tests.support.cluster.queries import only_process, runs_on, task_states
+from tests.support.cluster.queries import node_names, only_process, runs_on, task_states
 
 HICCUP_S = 10
 SERVICES = {
@@ -85,3 +85,62 @@ async def test_nodes_keep_using_tasks_that_only_the_leader_cannot_reach():
                 assert "volume forget" not in await output_of(cluster, "why")
         assert set(statuses) == {200}
         assert cluster.running() == running
+
+
+async def test_without_a_quorum_a_crashed_task_restarts():
+    async with simulated_cluster(managers=2) as cluster:
+        async with placing_on(cluster, "m2"):
+            await deploy(cluster, "site", {"solo": SERVICES["solo"]})
+        cluster["m1"].power_off()
+        await asyncio.sleep(5)
+        only_process(cluster, "site_solo").exit(1)
+        await cluster.until(lambda: cluster.proxies.visit("solo.test", at="m2").status == 200, 20)
+
+
+async def test_an_overloaded_machine_keeps_its_tasks_longer_than_a_dead_one():
+    async with simulated_cluster(workers=2) as cluster:
+        await cluster.shoal("service create --name web --replicas 3 web")
+        cluster["w1"].freeze_daemon()
+        cluster["w2"].power_off()
+        await asyncio.sleep(30)
+        assert node_names(cluster, NodeState.DOWN) == {"w2"}
+        kept = {process for process in cluster.running() if process.machine.name == "w1"}
+        cluster["w1"].thaw_daemon()
+        assert await cluster.settle(3)
+        assert len(kept.intersection(cluster.running())) == 1
+        assert len(cluster.running()) == 3
+
+
+async def test_a_manager_with_another_address_is_found_again():
+    async with simulated_cluster(managers=3) as cluster:
+        mover = cluster["m3"]
+        await mover.stop_daemon()
+        mover.address = "192.0.2.100"
+        await mover.start()
+        await asyncio.sleep(10)
+        fields = "{{.Status.Addr}} {{.ManagerStatus.Addr}} {{.ManagerStatus.Reachability}}"
+        shown = await output_of(cluster, "node inspect m3 --format", fields)
+        assert shown.split() == [mover.address, f"{mover.address}:2377", "reachable"]
+        assert "m3" in node_names(cluster, NodeState.READY)
+
+
+async def test_an_update_outlasts_a_killed_leader_and_a_power_failure():
+    async with simulated_cluster(workers=1) as cluster:
+
+        def images():
+            return [process.image for process in cluster.running()]
+
+        await cluster.shoal("service create --name web --replicas 3 --update-delay 2s web:1")
+        await cluster.shoal("service update --detach --image web:2 web")
+        await cluster.until(lambda: "web:2" in images())
+        cluster["m1"].kill_daemon()
+        assert "web:1" in images()
+        await cluster["m1"].start()
+        await cluster.until(lambda: images() == ["web:2"] * 3, 60)
+        for machine in cluster.machines:
+            machine.power_off()
+        for machine in cluster.machines:
+            await machine.start()
+        assert await cluster.settle(deadline_s=60)
+        assert images() == ["web:2"] * 3
+        assert task_states(cluster, "web").count("running") == 3

@@ -298,3 +298,21 @@ def test_no_machine_is_added_to_a_cluster_that_is_too_old(monkeypatch: pytest.Mo
         NodeProvisioner(
             logins=[login], options=options, client=None, say=print, confirm=bool
         ).plan()
+
+
+def test_a_machine_that_comes_back_is_told_of_its_old_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = {"old": node(), "new": node(), "other": node() | {"Description": {"Hostname": "x"}}}
+    monkeypatch.setattr(cluster_join, "fetch_nodes", lambda _: nodes)
+    monkeypatch.setattr(cluster_join, "probe_overlay", lambda *_: ["new", "other"])
+    monkeypatch.setattr(NodeProvisioner, "_join", lambda _: ["new"])
+    for step in ("_check", "_advise"):
+        monkeypatch.setattr(NodeProvisioner, step, lambda *_: None)
+    login: Any = SimpleNamespace(name="a")
+    said: list[str] = []
+    options = NodeAddOptions(False, False, (), ())
+    adding = NodeProvisioner(
+        logins=[login], options=options, client=login, say=said.append, confirm=bool
+    )
+    adding._machines = [MachinePlan(login, machine(release=VERSION), "", "", False)]
+    adding.apply()
+    assert [line.split(": ")[-1] for line in said if "warning" in line] == ["shoal node rm old"]

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import random
 import shutil
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -97,7 +98,7 @@ SITE = replace(task_with(condition="none"), ports=(PortConfig(target_port=80),))
 @pytest.mark.parametrize(
     ("task", "path", "code", "restarts"),
     [
-        (SITE, "/uploads", 1, True),
+        pytest.param(SITE, "/uploads", 1, True, id="site"),
         (task_with(condition="on-failure", max_attempts=3), "/uploads", 1, True),
         (task_with(), "/", 1, True),
         (task_with(), "/", 0, True),
@@ -112,7 +113,7 @@ async def test_an_exit_while_read_only_is_not_the_end(tmp_path, task, path, code
             if engine.container_state(task.id).is_live:
                 engine.exit(task.id, code)
             await asyncio.sleep(1)
-        assert len(engine.started) in (range(10, 14) if restarts else (1,))
+    assert len(engine.started) in (range(10, 14) if restarts else (1,))
 
 
 async def test_the_policy_applies_again_once_the_task_has_started_writable(tmp_path):
@@ -182,3 +183,15 @@ async def test_a_task_that_was_stopped_for_good_outlasts_a_power_cut_and_a_leade
     async with node(disk, task) as (engine, _):  # the leader has not heard of the stop
         await asyncio.sleep(60)
         assert not engine.started
+
+
+@pytest.mark.parametrize("task", [SITE, task_with(max_attempts=1)])
+async def test_an_eviction_costs_no_restart_of_a_policy(tmp_path, task):
+    holds = Holds()
+    holds.take_eviction = AsyncMock(return_value=True)
+    async with node(tmp_path, task, lambda: True, holds) as (engine, _):
+        for _ in range(3):
+            if engine.container_state(task.id).is_live:
+                engine.exit(task.id, 137)
+            await asyncio.sleep(1)
+    assert len(engine.started) == 4

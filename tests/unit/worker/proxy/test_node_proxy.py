@@ -148,3 +148,38 @@ async def test_a_reload_lets_no_new_task_skip_its_status_check(
     task = replace(task, service_annotations=annotations)
     async with proxy._lock:  # as during a reload
         assert await proxy.check_http_status(task, "10.0.0.2", has_failed=True) is not None
+
+
+async def test_a_reload_that_the_master_loses_is_asked_for_again(
+    haproxy: FakeHaproxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answer, to_lose = haproxy.request, ["reload"]
+
+    async def request(text: str, socket: str = "admin") -> str:
+        if text in to_lose:
+            to_lose.remove(text)
+            return ""
+        return await answer(text, socket)
+
+    monkeypatch.setattr(haproxy, "request", request)
+    async with haproxy.daemon() as proxy:
+        lags = proxy.lags
+    assert (to_lose, haproxy.reloads, lags) == ([], 1, False)
+
+
+async def test_a_proxy_lags_as_long_as_its_reload_hangs(
+    haproxy: FakeHaproxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answer, thawed = haproxy.request, asyncio.Event()
+
+    async def request(text: str, socket: str = "admin") -> str:
+        if socket == "master":
+            await thawed.wait()
+        return await answer(text, socket)
+
+    monkeypatch.setattr(haproxy, "request", request)
+    async with haproxy.daemon() as proxy:
+        lagged = proxy.lags
+        thawed.set()
+        await asyncio.sleep(1)  # in virtual time
+    assert (lagged, proxy.lags) == (True, False)

@@ -156,3 +156,35 @@ async def test_a_new_root_leads_to_a_delayed_renewal_unless_it_is_withdrawn(
         applying.cancel()
     await trust.close()
     assert renew.await_count == (0 if is_withdrawn else 1)
+
+
+async def test_a_certificate_from_the_future_is_renewed_once_the_clock_is_right(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    right = LoopClock().now()
+    ahead, life = right + dt.timedelta(days=400), dt.timedelta(days=90)
+    certificate = CertificateInfo(
+        identity=Identity("n", "manager", "c"), not_before=ahead, not_after=ahead + life
+    )
+    monkeypatch.setattr(
+        "node.membership.credentials.security_config._inspect", lambda _: certificate
+    )
+    clock = Mock(now=lambda: ahead)
+    trust = SecurityConfig(
+        credentials=HELD,
+        files=IdentityFiles(tmp_path),
+        managers=list,
+        clock=clock,
+        rng=random.Random(1),
+    )
+    renew = AsyncMock(side_effect=Unavailable("no manager answers"))
+    monkeypatch.setattr(trust, "renew_certificate", renew)
+    renewing = asyncio.get_running_loop().create_task(trust.run_renewal_loop())
+    await asyncio.sleep(600)
+    renew.assert_not_called()
+    clock.now = lambda: right
+    trust.on_clock_change()
+    await asyncio.sleep(1)
+    renewing.cancel()
+    await trust.close()
+    renew.assert_called()
