@@ -1,5 +1,6 @@
 """Checks that the object of a request is one that the caller can see."""
 
+import functools
 from collections.abc import Callable
 
 from aiohttp import web
@@ -125,6 +126,7 @@ def _in_query(daemon: Backend, caller: Caller, path: str, request: web.Request) 
     return ""
 
 
+@functools.cache
 def _check_of(path: str) -> Check | None:
     return next((one for start, one in _CHECKS.items() if path.startswith(start)), None)
 

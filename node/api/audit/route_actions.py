@@ -1,5 +1,6 @@
 """Says what each route does, in the words of audit records, and whether that is recorded."""
 
+import functools
 import re
 
 import msgspec
@@ -97,6 +98,7 @@ class AuditAction(msgspec.Struct, frozen=True):
     secrets_action: str = ""
 
 
+@functools.cache
 def action_for_route(method: str, path: str) -> AuditAction:
     """Return what a route does: POST /containers/{id}/start is the action start of a container."""
     key = method, re.sub(r"\{(\w+):[^}]*\}", r"{\1}", path)

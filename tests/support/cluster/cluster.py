@@ -3,12 +3,13 @@
 import asyncio
 import contextlib
 import errno
+import gc
 import itertools
 import logging
 import random
 import shlex
 import tempfile
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -40,6 +41,7 @@ ROOT = Caller(name="root", via="user", role=AccessRole.ADMIN, stacks=(ALL_STACKS
 LONE_MANAGER = RaftTiming(heartbeat_ms=4000, election_min_ms=12_000, election_max_ms=24_000)
 WITH_PEERS = RaftTiming()
 _MEMORY_DISK = Path("/dev/shm")
+_YOUNG_OBJECTS = 100_000
 
 
 class SimulatedCluster:
@@ -245,6 +247,7 @@ async def simulated_cluster(
         # The product takes no bind mount below /dev or /tmp for data.
         tempfile.TemporaryDirectory(prefix="shoal-sim-", dir="/var/tmp") as shared,
         pytest.MonkeyPatch.context() as patch,
+        _rare_garbage_collections(),
     ):
         cluster = SimulatedCluster(Path(root), Path(shared), seed, settings)
         stand_ins.install(patch, cluster, Path(root))
@@ -262,6 +265,17 @@ async def simulated_cluster(
                 await cluster._close()
             finally:
                 logging.disable(logging.NOTSET)
+
+
+@contextlib.contextmanager
+def _rare_garbage_collections() -> Iterator[None]:
+    """Most objects of a cluster live until its end, so earlier collections would find little."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(_YOUNG_OBJECTS, 2, 2)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
 
 
 class _AscendingIds(IdGenerator):

@@ -5,7 +5,6 @@ The TLS handshake is real, so certificates and roles count. The data after it is
 
 import asyncio
 import collections
-import contextlib
 import contextvars
 import dataclasses
 import errno
@@ -20,6 +19,7 @@ from typing import Any
 
 from common.wire.rpc import SILENCE_MS
 from tests.support.cluster.daemon_process import CURRENT
+from tests.support.cluster.tls_cache import open_session
 
 OUTSIDE = "198.51.100.1"  # the address of tests and commands
 INTERNET = "203.0.113.1"  # the address of each host name
@@ -202,7 +202,7 @@ class Network:
         self.find_forwarded: Callable[[str, int], Listener | None] = lambda *_: None
         self._listeners: dict[tuple[str, int], Listener] = {}
         self._broken: set[frozenset[str]] = set()  # addresses, and pairs of addresses
-        self._handshakes = functools.cache(_handshake)
+        self._handshakes = functools.cache(open_session)
 
     def reaches(self, source: str, target: str) -> bool:
         return source == target or not any(link <= {source, target} for link in self._broken)
@@ -318,7 +318,7 @@ async def start_connection(addr_infos: list[Any], **_: object) -> _Address:
 def start_tls(transport: Transport, context: ssl.SSLContext, **options: Any) -> None:
     """Shake hands on an open connection, for a client that only reads the certificate."""
     server_context = transport.extra["listener"].tls
-    tls = _handshake(context, server_context, options.get("server_hostname"))[0]
+    tls = open_session(context, server_context, options.get("server_hostname"))[0]
     transport.extra.update(ssl_object=tls)
 
 
@@ -332,21 +332,3 @@ def _resolve(host: str) -> str:
     except ValueError:
         return INTERNET
     return local_address() if address.is_loopback else host
-
-
-def _handshake(
-    client_context: ssl.SSLContext, server_context: ssl.SSLContext, server_hostname: str | None
-) -> tuple[ssl.SSLObject, ssl.SSLObject]:
-    to_server = ssl.MemoryBIO()
-    to_client = ssl.MemoryBIO()
-    client = client_context.wrap_bio(to_client, to_server, server_hostname=server_hostname)
-    server = server_context.wrap_bio(to_server, to_client, server_side=True)
-    for side in (client, server):
-        with contextlib.suppress(ssl.SSLWantReadError):
-            side.do_handshake()
-    client.do_handshake()
-    try:
-        server.do_handshake()
-    except ssl.SSLError as error:
-        raise os_error(errno.ECONNRESET) from error
-    return client, server

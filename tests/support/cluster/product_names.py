@@ -2,6 +2,7 @@
 
 import collections
 import functools
+import gc
 import importlib
 from types import ModuleType
 
@@ -45,4 +46,6 @@ def _places() -> dict[int, list[tuple[ModuleType, str]]]:
                 module = importlib.import_module(module_name)
                 for name, value in vars(module).items():
                     places[id(value)].append((module, name))
+    gc.collect()
+    gc.freeze()  # or each full collection reads these modules again
     return places

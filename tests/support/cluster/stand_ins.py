@@ -46,7 +46,7 @@ from node.host.disk_space_monitor import DiskSpaceMonitor
 from node.host.host_change_watcher import HostChangeWatcher
 from node.listeners.cluster_server import ClusterServer
 from node.listeners.unauthenticated_limits import UnauthenticatedConnection
-from tests.support.cluster import daemon_process, network
+from tests.support.cluster import daemon_process, network, tls_cache
 from tests.support.cluster.daemon_process import CURRENT, current_machine
 from tests.support.cluster.image_layers import open_merged_copy
 from tests.support.cluster.network import Listener, os_error
@@ -106,6 +106,7 @@ def install(patch: Patch, cluster: "SimulatedCluster", root: Path) -> None:
     _replace_image_mounts(patch, root)
     _replace_measurements(patch)
     _replace_terminal(patch, cluster, root)
+    tls_cache.install(patch)
     cluster.proxies.install(patch)
 
 
@@ -140,11 +141,6 @@ def _replace_clock(patch: Patch, loop: VirtualTimeLoop, cluster: "SimulatedClust
         def now(cls, tz: dt.tzinfo | None = None) -> Any:
             return dt.datetime.fromtimestamp(clock.time(), tz)
 
-    def timeless_context(*credentials: Any) -> ssl.SSLContext:
-        context = client_context(*credentials)
-        context.verify_flags |= tls.NO_CHECK_TIME  # OpenSSL would ask the real clock
-        return context
-
     clock = SimpleNamespace(**vars(time))
     clock.sleep = sleep
     clock.monotonic = loop.time
@@ -158,8 +154,6 @@ def _replace_clock(patch: Patch, loop: VirtualTimeLoop, cluster: "SimulatedClust
         patch.setattr(function, "__defaults__", defaults)
     for module in _MODULES_WITH_DATES:
         patch.setattr(f"{module}.dt", SimpleNamespace(**vars(dt) | {"datetime": Datetime}))
-    client_context = tls.client_context
-    replace_everywhere(patch, client_context, timeless_context)
 
 
 def _replace_sockets(patch: Patch, loop: VirtualTimeLoop, cluster: "SimulatedCluster") -> None:

@@ -18,6 +18,8 @@ from typing import Any
 import pytest
 import uvloop
 
+from tests.support.simulation.lean_loop import LeanLoop
+
 # The clock stands still for so many pauses, and then runs again, so that timeouts end the wait for
 # a thread. A limit in real time would expire whenever the whole process gets no CPU time.
 HUNG_THREAD_PAUSES = 5000
@@ -28,7 +30,7 @@ class Deadlock(RuntimeError):
     """All tasks wait and no timer is set, so nothing can ever happen again."""
 
 
-class VirtualTimeLoop(asyncio.SelectorEventLoop):
+class VirtualTimeLoop(LeanLoop):
     """An event loop whose clock moves only when nothing else can run."""
 
     def __init__(self) -> None:
@@ -58,15 +60,16 @@ class _NeverWaits(selectors.DefaultSelector):
         self._hung_at = dict.fromkeys(threading.enumerate(), 0)  # those of earlier tests
 
     def _has_working_thread(self) -> bool:
-        return any(
-            self._pauses < self._hung_at.setdefault(thread, self._pauses + HUNG_THREAD_PAUSES)
-            for thread in threading.enumerate()
-            if thread.name == "alone"
-        )
+        for thread in threading.enumerate():
+            if thread.name == "alone":
+                hung_at = self._hung_at.setdefault(thread, self._pauses + HUNG_THREAD_PAUSES)
+                if self._pauses < hung_at:
+                    return True
+        return False
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         # Besides the event loop's own pipe, only real descriptors need a system call.
-        ready = super().select(0) if len(self.get_map()) > 1 else []
+        ready = super().select(0) if len(self._fd_to_key) > 1 else []
         if ready or timeout == 0:
             return ready
         if self._has_working_thread():

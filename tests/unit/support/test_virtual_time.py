@@ -1,10 +1,12 @@
 import asyncio
+import random
 import threading
 
 import pytest
 
 from common.asyncio_tasks import run_in_own_thread
 from tests.support.simulation import virtual_time
+from tests.support.simulation.lean_loop import LeanLoop
 from tests.support.simulation.virtual_time import Deadlock, VirtualTimeLoop
 
 
@@ -58,3 +60,29 @@ async def test_a_thread_that_hangs_meets_its_timeout(monkeypatch):
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(run_in_own_thread(released.wait), 60)
     released.set()
+
+
+def test_callbacks_run_in_the_order_of_asyncios_own_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def play() -> list[tuple[int, float]]:
+        loop = asyncio.get_running_loop()
+        rng = random.Random(1)
+        calls = []
+
+        def note(number: int) -> None:
+            calls.append((number, loop.time()))
+
+        for cancelled in (10, 190, 0, 150):
+            timers = [loop.call_later(rng.randrange(6), note, number) for number in range(200)]
+            loop.call_soon(note, -1)
+            loop.call_at(3, note, -2)
+            for timer in rng.sample(timers, cancelled):
+                timer.cancel()
+            await asyncio.sleep(3)
+        return calls
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        lean = runner.run(play())
+    for method in ("call_soon", "call_later", "call_at", "_run_once"):
+        monkeypatch.delattr(LeanLoop, method)
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        assert runner.run(play()) == lean
