@@ -89,6 +89,16 @@ def test_the_wheel_has_one_package_with_the_console(wheel: Path) -> None:
     assert {f"shoal/_lib/{name}" for name in needed} <= set(names)
 
 
+def test_the_wheel_has_the_files_of_a_working_installation(
+    wheel: Path, from_git: Path, tmp_path: Path
+) -> None:
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(tmp_path / "unpacked")
+    assert files(tmp_path / "unpacked") == files(from_git)
+    for name in ("shoal", "shoald", "shoal-runtime"):
+        assert "usage" in run(from_git.parents[2] / "bin" / name, "--help", cwd=tmp_path).lower()
+
+
 @pytest.mark.release_check
 def test_both_installations_are_equal_and_run_the_main_job_beside_foreign_packages(
     wheel: Path, from_git: Path, tmp_path: Path

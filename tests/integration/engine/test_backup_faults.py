@@ -92,7 +92,6 @@ async def test_no_version_is_made_of_damaged_data_until_the_repair(node):
     assert (back.read_bytes(), os.getxattr(back.parent, "user.kind")) == (NOISE, b"heap")
 
 
-@pytest.mark.release_check
 async def test_another_programs_lock_fails_no_backup_or_check(node, monkeypatch):
     monkeypatch.setattr(staging_copy, "COLD_BUDGET", 0)
     os.utime(await node.volume("db", photo=NOISE) / "photo", (10**9, 10**9))

@@ -84,6 +84,16 @@ def test_names_lead_to_tasks_that_are_not_healthy_yet(shell):
     shell.run("shoal stack rm names")
 
 
+def test_rows_in_the_journal_outlive_a_restart(shell):
+    shell.run("mkdir diary; touch diary/app.db")
+    (shell.home / "diary/compose.yaml").write_text(SQLITE.format(version=1))
+    shell.run(f"cd diary; {DEPLOY} diary")
+    sqlite = "shoal service exec diary_app sqlite3 /app/app.db"
+    shell.run(f"{sqlite} 'insert into rows values (1)'")
+    shell.run("shoal stack restart diary")
+    assert shell.run(f"{sqlite} 'select count(*) from rows'") == "1\n"
+
+
 @pytest.mark.release_check
 def test_rows_in_the_journal_and_the_host_name_last(cluster, shell):
     def sql(statement):

@@ -2,7 +2,10 @@
 
 import asyncio
 
+from msgspec.structs import replace
+
 from common.model.network import Network
+from common.model.node import Role
 from common.model.secret import Secret
 from common.model.service import Service
 from tests.sim.cluster.steps import json_rows, output_of
@@ -110,3 +113,36 @@ async def test_a_backup_restores_a_cluster_that_lost_all_managers():
         assert specs() == saved
         records = await json_rows(cluster, "audit --action create")
         assert [record["Name"] for record in records] == ["app", "password", "web"]
+
+
+async def test_lost_managers_return_to_a_forced_cluster_as_workers():
+    async with simulated_cluster(managers=3) as cluster:
+        lost = cluster["m1"], cluster["m3"]
+        for machine in lost:
+            machine.power_off()
+        await cluster.shoal("swarm init --force-new-cluster", on="m2")
+        managers = [node.id for node in nodes(cluster) if node.spec.role is Role.MANAGER]
+        assert managers == [cluster["m2"].node_id]
+        for machine in lost:
+            await machine.start()
+        await asyncio.sleep(30)
+        assert node_names(cluster) == {"m1", "m2", "m3"}
+        assert not any(machine.manager for machine in lost)
+
+
+async def test_all_nodes_find_a_majority_of_managers_at_new_ports():
+    def known_to(machine):
+        return {address for _, address in machine.daemon.swarm.managers}
+
+    async with simulated_cluster(managers=3, workers=1) as cluster:
+        *moving, staying, _ = cluster.machines
+        for machine in moving:
+            await machine.stop_daemon()
+        for machine in moving:
+            machine.config = replace(machine.config, listen_addr="0.0.0.0:2378")
+            await machine.start()
+        expected = {f"{staying.address}:2377", *(f"{each.address}:2378" for each in moving)}
+        await cluster.until(
+            lambda: all(known_to(each) == expected for each in cluster.machines), 60
+        )
+        assert {member.address for member in cluster.manager.raft.status.members} == expected

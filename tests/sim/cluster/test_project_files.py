@@ -3,7 +3,7 @@
 import re
 import shutil
 
-from tests.sim.cluster.steps import append_to, deploy, in_checkout, output_of
+from tests.sim.cluster.steps import append_to, deploy, deploy_role, in_checkout, output_of
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import only_process
 from tests.support.cluster.registry import Program
@@ -111,3 +111,47 @@ async def test_a_conflict_of_a_single_file_stays_visible_until_the_flag():
         only_process(cluster, "users_app").write("/users.yml", "newer")
         assert "Nothing differs" in await deploy(cluster, f"{flag} users", services)
         assert only_process(cluster, "users_app").read("/users.yml") == "newer"
+
+
+async def test_a_volume_follows_the_project_and_keeps_what_the_application_wrote():
+    def files():
+        top = only_process(cluster, "notes_app").path("/data")
+        return {path.name: path.read_text() for path in top.iterdir()}
+
+    services = {"app": {"image": "box:1", "volumes": ["./data:/data"]}}
+    async with simulated_cluster(workers=1) as cluster:
+        cluster.write({"data/page": "1", "data/edited": "1"})
+        await deploy(cluster, "--path ./data=copy notes", services)
+        app = only_process(cluster, "notes_app")
+        app.write("/data/edited", "mine")
+        app.write("/data/own", "mine")
+        [other] = set(cluster.machines) - {app.machine}
+        await cluster.shoal(f"volume move notes_data {other.name}")
+
+        cluster.write({"data/page": "2", "data/edited": "2"})
+        output = await deploy(cluster, "notes", services)
+        assert files() == {"page": "2", "edited": "mine", "own": "mine"}
+        assert "--conflict ./data/edited=project" in output
+        await cluster.shoal("stack rollback notes")
+        assert files() == {"page": "1", "edited": "mine", "own": "mine"}
+
+
+async def test_a_roles_rollback_takes_back_the_files_of_a_colleague_but_no_data():
+    mounts = ["./app.conf:/app.conf", "./data:/data", "./data/x:/x"]
+    services = {"web": {"image": "box:1", "volumes": mounts}}
+    role = deploy_role("shop")
+    async with simulated_cluster() as cluster:
+        with in_checkout(cluster, "first"):
+            cluster.write({"app.conf": "first"})
+            await deploy(cluster, "shop", services, caller=role)
+        only_process(cluster, "shop_web").write("/x/table", "row")
+        with in_checkout(cluster, "second"):
+            cluster.write({"app.conf": "second", "data/seed": "seed"})
+            await deploy(cluster, "--path ./data=copy shop", services, caller=role)
+        web = only_process(cluster, "shop_web")
+        assert (web.read("/app.conf"), web.read("/data/seed")) == ("second", "seed")
+
+        await cluster.shoal("stack rollback shop", caller=role)
+        web = only_process(cluster, "shop_web")
+        assert (web.read("/app.conf"), web.read("/data/x/table")) == ("first", "row")
+        assert not web.path("/data/seed").exists()

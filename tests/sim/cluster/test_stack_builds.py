@@ -1,16 +1,26 @@
 """Deploys stacks with `build:`, and checks which steps run again and which tasks are replaced."""
 
 import asyncio
+import collections
 import contextlib
+import io
 import itertools
+import os
+from unittest.mock import Mock
 
 import pytest
 
+from cli.client.connection import Connection, read_response
+from common.disk import disk_space
 from lab.images import architecture
 from node.api.cluster.leader_routing import READ_WAIT_S
-from tests.sim.cluster.steps import JOB, deploy, deploy_role
+from node.membership.peer_api.image_replication import CHECK_S
+from tests.sim.cluster.steps import JOB, deploy, deploy_role, output_of
 from tests.support.cluster.cluster import simulated_cluster
+from tests.support.cluster.daemon_process import current_machine
 from tests.support.cluster.queries import only_process, services
+from tests.support.fakes.leaderless_proxy import REFUSAL
+from worker.images.store import reserve_guard
 
 ONE_STAGE = 'FROM scratch AS compile\nCOPY source.txt /\nRUN compile\nCMD ["serve"]\n'
 TWO_STAGES = f'{ONE_STAGE}FROM scratch\nCOPY --from=compile /program /\nCMD ["serve"]\n'
@@ -52,6 +62,11 @@ class Project:
 
     def program(self):
         return only_process(self.cluster, "shop_web").read("/program")
+
+
+def kept_list(machine, image):
+    """Return the path of the file that names the blobs of a manager's copy of `image`."""
+    return machine.config.state_dir / "images/shared/kept" / image.rpartition(":")[2]
 
 
 @contextlib.asynccontextmanager
@@ -208,5 +223,88 @@ async def test_a_rollback_finds_its_image_after_a_prune_and_the_builders_death()
         assert project.image() == first
         assert project.program().startswith("first ")
         await cluster.shoal("node promote w1")
-        kept = cluster["w1"].config.state_dir / "images/shared/kept" / first.rpartition(":")[2]
-        await cluster.until(kept.exists, 90)
+        await cluster.until(kept_list(cluster["w1"], first).exists, 90)
+
+
+async def test_a_deployment_needs_room_on_a_majority_of_managers(monkeypatch):
+    def read_disk_space(_):
+        machine = current_machine()
+        return disk_space.DiskSpace(machine.disk, machine.disk_available, 10**6, 10**6)
+
+    async with new_project(WITHOUT_RUN, managers=3) as project:
+        cluster = project.cluster
+        project.web["deploy"]["replicas"] = 0
+        monkeypatch.setattr(reserve_guard, "disk_space", Mock(read_disk_space=read_disk_space))
+        first, second, third = cluster.machines
+        second.disk_available = third.disk_available = 0
+        assert "only 1 of 3 managers have the image" in await project.deploy(code=1)
+        assert not services(cluster)
+        second.disk_available = first.disk_available
+        await project.deploy()
+        assert not kept_list(third, project.image()).exists()
+        third.disk_available = first.disk_available
+        await cluster.until(kept_list(third, project.image()).exists, 90)
+
+
+async def test_an_altered_copy_is_replaced_and_a_lost_image_is_built_again():
+    def alter(machine):
+        kept = kept_list(machine, project.image())
+        layer = kept.parent.with_name("blobs") / kept.read_text().split()[-1]
+        layer.write_bytes(b"altered")
+        return layer
+
+    async with new_project(WITHOUT_RUN, managers=2) as project:
+        project.web["deploy"]["replicas"] = 0
+        await project.deploy()
+        await project.prune()
+        layer = alter(project.cluster["m1"])
+        assert "sources are unchanged" in await project.deploy()
+        assert layer.read_bytes() != b"altered"
+        for machine in project.cluster.machines:
+            alter(machine)
+        assert "built in" in await project.deploy()
+
+
+async def test_a_shared_image_stays_while_it_is_named_and_then_goes():
+    async def kept_much_later(*images):
+        for image in images:
+            os.utime(kept_list(cluster["m1"], image), (1, 1))
+        await asyncio.sleep(CHECK_S + 10)
+        return [image for image in images if kept_list(cluster["m1"], image).exists()]
+
+    async with new_project(WITHOUT_RUN) as project:
+        cluster = project.cluster
+        project.web["deploy"]["replicas"] = 0
+        await project.deploy()
+        built = project.image()
+        project.write("source.txt", "unused")
+        await cluster.shoal("build --tag tool:1 web")
+        unused = (await cluster.shoal("image share tool:1")).stdout.strip()
+        assert await kept_much_later(built, unused) == [built]
+        await cluster.shoal("stack rm shop")
+        assert await kept_much_later(built) == []
+        await output_of(cluster, f"image inspect {built}", code=1)
+        await cluster.shoal("image inspect tool:1")
+
+
+async def test_a_leader_may_be_missing_at_any_request_of_a_deployment(monkeypatch):
+    send = Connection.request
+    attempts = collections.Counter()
+
+    def refuse_once(connection, method, url, *arguments):
+        attempts[method, url] += 1
+        if attempts[method, url] % 2:
+            return read_response(Mock(makefile=lambda _: io.BytesIO(REFUSAL)), method)
+        return send(connection, method, url, *arguments)
+
+    async with new_project(WITHOUT_RUN) as project:
+        cluster = project.cluster
+        project.web["environment"] = {"WORD": "$WORD"}
+        cluster.write({".env": "WORD=first"})
+        monkeypatch.setattr(Connection, "request", refuse_once)
+        assert "built in" in await project.deploy()
+        assert "Nothing differs" in await output_of(cluster, "stack plan shop")
+        await cluster.shoal("stack env set shop WORD=second")
+        assert project.template().container_spec.env == ("WORD=second",)
+        await cluster.shoal("stack rollback --to=1 shop")
+        assert project.template().container_spec.env == ("WORD=first",)

@@ -1,10 +1,19 @@
-"""Restores volumes with a user's own backup job, and keeps them from being pruned."""
+"""Restores volumes with a user's own backup job, and keeps them until nothing needs them."""
 
 import asyncio
 import contextlib
 
 from common.model.node import NodeState
-from tests.sim.cluster.steps import JOB, WORKER, copy_volumes, output_of, placing_on, until_node
+from tests.sim.cluster.steps import (
+    JOB,
+    WORKER,
+    copy_volumes,
+    deploy,
+    json_rows,
+    output_of,
+    placing_on,
+    until_node,
+)
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import only_process, runs_on, services, volume_path
 
@@ -160,3 +169,23 @@ async def test_no_prune_takes_the_volume_of_a_service_that_waits():
         await prune_around(worker)
         await cluster.shoal("volume rm rows-w1", on="w1")
         assert not volume_path(worker, "rows-w1").parent.exists()
+
+
+async def test_volumes_are_listed_and_removed_through_any_manager():
+    async def refusal(line):
+        return await output_of(cluster, line, on="m2", code=1)
+
+    async with simulated_cluster(managers=2, workers=1) as cluster:
+        on_worker = {"placement": {"constraints": ["node.role==worker"]}}
+        database = {"image": "box:1", "volumes": ["data:/data"], "deploy": on_worker}
+        await deploy(cluster, "shop", {"db": database}, volumes=["data"])
+        only_process(cluster, "shop_db").write("/data/rows", "1234")
+        [copy] = await json_rows(cluster, "volume ls --all-nodes", on="m2")
+        assert (copy["Node"], copy["State"], copy["Services"]) == ("w1", "home", ["shop_db"])
+        assert "shoal volume rm --node w1 shop_data" in await refusal("volume rm shop_data")
+        assert "shoal service scale shop_db=0" in await refusal("volume rm --node w1 shop_data")
+
+        await cluster.shoal("stack rm shop", on="m2")
+        assert volume_path(cluster["w1"], "shop_data").exists()
+        await cluster.shoal("stack rm --volumes shop", on="m2")
+        assert not volume_path(cluster["w1"], "shop_data").exists()

@@ -13,7 +13,7 @@ from common.errors import NoLeader
 from common.reason_codes import HEADER
 
 _BODY = json.dumps({"message": str(NoLeader())})
-_REFUSAL = (
+REFUSAL = (
     f"HTTP/1.1 503 Service Unavailable\r\nServer: Shoal\r\n{HEADER}: {NoLeader.reason.value}\r\n"
     f"Content-Type: application/json\r\nContent-Length: {len(_BODY)}\r\n\r\n{_BODY}"
 ).encode()
@@ -36,7 +36,7 @@ class Proxy(socketserver.ThreadingUnixStreamServer):
                 self._relay(request)
                 return
             self.refused_paths.add(line.decode().split()[1].partition("?")[0])
-            request.sendall(_REFUSAL)
+            request.sendall(REFUSAL)
             while request.recv(_PIECE):
                 pass
 

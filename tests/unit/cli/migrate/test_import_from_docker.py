@@ -11,6 +11,7 @@ from click.testing import CliRunner
 
 from cli import main
 from cli.client.client import Client
+from cli.client.errors import CliError
 from cli.migrate import helper_services, import_from_docker
 from cli.migrate.state import SOURCE, Json
 
@@ -47,6 +48,21 @@ def test_a_linked_volume_stays_held_when_its_container_is_gone() -> None:
     assert import_from_docker.import_images_and_volumes(docker, shoal, len) == []
     mounts = docker.posted["/containers/create"]["HostConfig"]["Mounts"]
     assert [mount["Source"] for mount in mounts if mount["Type"] == "volume"] == [HEX]
+
+
+def test_a_volume_is_linked_unless_shoal_has_its_own_of_that_name(tmp_path: Path) -> None:
+    place = tmp_path / "_data"
+    place.mkdir()
+    shoal = Daemon([])
+    shoal._answers["/volumes/create"] = {"Mountpoint": str(place), "Labels": {}}
+    volume = {"Name": "db", "Mountpoint": "/files"}
+    with pytest.raises(CliError, match="Shoal has other files"):
+        import_from_docker._link(shoal, volume)
+    assert not place.is_symlink()
+
+    shoal._answers["/volumes/create"]["Labels"] = {SOURCE: "/files"}
+    assert import_from_docker._link(shoal, volume)
+    assert place.resolve() == Path("/files")
 
 
 def script(root: Path, text: str, *arguments: str) -> int:

@@ -4,17 +4,19 @@ import asyncio
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from grpclib.client import Channel, UnaryUnaryMethod
 from grpclib.const import Status
 from grpclib.exceptions import GRPCError
+from h2.connection import H2Connection
 
 from common.errors import NotSupported, Unavailable
 from common.wire.protobuf import NUMBER, TEXT, Codec, Field
 from node.buildkit import llb_definitions
 from node.buildkit import messages as m
-from node.buildkit.controller import BuildKitService, _handler
+from node.buildkit.controller import BuildKitService, _allow_calls, _handler
 from tests.support.fakes.memory_proposer import LoopClock
 
 
@@ -107,3 +109,15 @@ def test_only_the_results_of_other_builds_are_accepted_as_inputs() -> None:
     for other in (None, llb_definitions.image_definition("busybox")):
         with pytest.raises(NotSupported, match="anything but a Dockerfile"):
             llb_definitions.resolve_input_contexts(attrs, [{"name": "0-a", "definition": other}])
+
+
+async def test_one_connection_has_room_for_the_calls_of_many_builds(
+    service: BuildKitService,
+) -> None:
+    client = H2Connection()
+    client.initiate_connection()
+    http2 = service._server._protocol_factory()
+    http2.connection_made(Mock(write=client.receive_data, get_extra_info=lambda _: None))
+    _allow_calls(http2)
+    http2.connection_lost(None)
+    assert client.remote_settings.max_concurrent_streams >= 3 * 150
