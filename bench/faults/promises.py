@@ -11,6 +11,7 @@ AVOID_S = 3.0  # until proxies avoid a dead task
 RESUME_S = 3.0  # until the tasks of a returning node serve
 RESET_S = 5.0  # from a running successor to the end of the connections to a dead task
 SLOW_S = 1.0  # a request that takes longer has waited for a lost packet
+FAILOVER_S = 40.0  # ample for two elections and a loss grace, but less than a startup grace
 GAP_S = 5.0  # ample for a small copy and a start, and half of the worker's grace period
 
 # Outcomes, which hold on a computer of any speed
@@ -54,7 +55,20 @@ def pages_answer_without_quorum(record: Record) -> Iterator[str]:
     yield from _failures(_since(record, record.events["crash"], "page"))
 
 
+def one_writer_at_a_time(record: Record) -> Iterator[str]:
+    tasks = len(set(record.writers))
+    if tasks < 2:
+        yield "the shared file lacks the lines of the old task or of its successor"
+    elif len(record.writers) > tasks:
+        yield "two tasks wrote to the shared file at the same time"
+
+
 # Time limits
+
+
+def successor_starts_in_time(record: Record) -> Iterator[str]:
+    if record.events["replacement"] > FAILOVER_S:
+        yield f"no successor started within {FAILOVER_S:g} s"
 
 
 def tasks_resume_in_time(record: Record) -> Iterator[str]:

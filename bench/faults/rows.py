@@ -5,8 +5,9 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
+from functools import partial
 
-from bench.faults import promises, visitors
+from bench.faults import operations, promises, visitors
 from bench.faults.promises import Promise
 from bench.faults.site import JOB, POLL_S, SOLO, Site, state
 from bench.faults.visitors import Record
@@ -28,6 +29,7 @@ class Row:
     outcomes: Sequence[Promise]
     limits: Sequence[Promise] = ()
     nodes: Sequence[str] = ("m1", "m3")  # where visitors enter
+    set_up: Callable[[Site], None] | None = None
     home_leads: bool = False
     has_websockets: bool = False
     on_swarm: bool = False
@@ -38,6 +40,8 @@ def prepare(site: Site, row: Row) -> None:
     if "blog" in row.kinds and "blog_server" not in site.services_by_task().values():
         with site.place_at_home():
             site.deploy("blog")
+    if row.set_up is not None:
+        row.set_up(site)
     if site.has_visitors:
         # The WebSockets lead to `solo`, which the last row may have restarted.
         site.wait_answers(sorted({*row.kinds, *(("solo", "port") if row.has_websockets else ())}))
@@ -88,14 +92,6 @@ def _wait_answers(record: Record, kinds: Sequence[str]) -> None:
     wait_until(all_answer, f"answers to {', '.join(kinds)}", 40, POLL_S)
 
 
-def _wait_successor(site: Site, *states: str) -> None:
-    def exists() -> bool:
-        tasks = [task for task in site.wanted(SOLO) if state(task) in states]
-        return any(site.machine_of(task) is not site.home for task in tasks)
-
-    wait_until(exists, f"a successor of solo is {states[0]}", 90, POLL_S)
-
-
 def _finish_job(site: Site, record: Record) -> None:
     def has_ended() -> bool:
         for task in site.tasks(JOB):
@@ -141,7 +137,7 @@ def hiccup(fault: str, *, leader: bool, seconds: float = HICCUP_S) -> Row:
 def _leave_and_return(site: Site, record: Record) -> None:
     site.home.cut()
     time.sleep(_AWAY_S)
-    _wait_successor(site, "starting", "running")
+    site.wait_successor(SOLO, "starting", "running")
     site.home.heal()
     record.mark("back")
     site.wait_node(site.home, "ready")
@@ -155,9 +151,9 @@ def _leave_and_return(site: Site, record: Record) -> None:
 
 def _lose_power(site: Site, record: Record) -> None:
     site.home.kill()
-    _wait_successor(site, "starting", "running")
+    site.wait_successor(SOLO, "starting", "running")
     record.mark("replacement")
-    _wait_successor(site, "running")
+    site.wait_successor(SOLO, "running")
     record.mark("successor")
     with contextlib.suppress(LabError):  # a promise names those that hang
         wait_until(lambda: None not in record.websockets.values(), "the WebSockets end", 15)
@@ -196,7 +192,7 @@ def _drain(site: Site, record: Record) -> None:
         command = thread.submit(drain)
         time.sleep(8)  # the job ends first, so that only `solo` is left to wait for
         _finish_job(site, record)
-        _wait_successor(site, "running")
+        site.wait_successor(SOLO, "running")
         command.result()
 
 
@@ -295,6 +291,53 @@ ROWS = {
     ),
     "move": _MOVE,
     "release": replace(_MOVE, title="a release shares a volume with a worker", act=_release_blog),
+    "elections": Row(
+        title="the leader dies, and a second election follows",
+        act=operations.lose_leader_twice,
+        kinds=("page", "solo"),
+        outcomes=(promises.all_answer_in_the_end,),
+        limits=(promises.successor_starts_in_time,),
+        home_leads=True,
+    ),
+    "drain-hung": Row(
+        title="a node is drained while its daemon hangs",
+        set_up=operations.deploy_single,
+        act=operations.drain_hung_node,
+        kinds=("extra",),
+        outcomes=(promises.all_answer_in_the_end,),
+        limits=(promises.gap_is_short,),
+    ),
+    "update-dies": Row(
+        title="the node of the updated replica dies during an update",
+        set_up=operations.deploy_slow_pair,
+        act=operations.lose_updated_replica,
+        kinds=("extra",),
+        outcomes=(promises.all_answer_in_the_end,),
+        limits=(promises.gap_is_short,),
+        nodes=("m1",),
+    ),
+    "writer-reboots": Row(
+        title="the node of a stop-first writer reboots",
+        set_up=operations.deploy_writer,
+        act=operations.reboot_writer,
+        kinds=("extra",),
+        outcomes=(promises.one_writer_at_a_time, promises.all_answer_in_the_end),
+    ),
+    "writer-cut": Row(
+        title="a stop-first writer is updated while it is cut off, within its loss grace",
+        set_up=partial(operations.deploy_writer, loss_grace="5m"),
+        act=operations.update_cut_off_writer,
+        kinds=("extra",),
+        outcomes=(promises.one_writer_at_a_time, promises.all_answer_in_the_end),
+    ),
+    "no-spare": Row(
+        title="a start-first update has lost its spare node",
+        set_up=operations.deploy_one_per_node,
+        act=operations.update_without_spare_node,
+        kinds=("extra",),
+        outcomes=(promises.no_request_fails,),
+        nodes=("m1", "m2"),
+    ),
     "redundancy": Row(
         title="redundancy is lost",
         act=_lose_redundancy,

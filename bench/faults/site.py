@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -18,6 +19,7 @@ from lab.namespaces import LabError
 
 Task = dict[str, Any]
 SOLO, DB, WEB, FRONT, JOB = "site_solo", "site_db", "site_web", "site_front", "job"
+EXTRA = "extra_app"
 REPLICAS = {SOLO: 1, DB: 1, WEB: 3, FRONT: 3}
 POLL_S = 0.25
 
@@ -54,6 +56,8 @@ class Site:
         self._elect(self.home if home_leads else self.manager)
         if JOB in self._service_names().values():
             self.manager.api.delete(f"/services/{JOB}")
+        if EXTRA in self._service_names().values():
+            self.shoal("stack", "rm", "extra")
         with self.place_at_home():
             self.manager.api.post("/services/create", stacks.job())
             for service in (SOLO, DB):
@@ -84,10 +88,21 @@ class Site:
     def deploy(self, stack: str, *flags: str) -> str:
         """Deploy a new release of the stack `site` or `blog`, and return the output."""
         self._release += 1
-        file = self.cluster.directory / stack / "compose.yaml"
-        file.parent.mkdir(exist_ok=True)
-        number = self._release
-        project = stacks.site(number) if stack == "site" else stacks.blog(number, file.parent)
+        number, directory = self._release, self._project_directory(stack)
+        project = stacks.site(number) if stack == "site" else stacks.blog(number, directory)
+        return self._deploy(stack, project, *flags)
+
+    def deploy_extra(self, project: dict[str, Any]) -> None:
+        """Deploy the stack of `EXTRA`, which lasts for one row."""
+        self._deploy("extra", project)
+
+    def _project_directory(self, stack: str) -> Path:
+        directory = self.cluster.directory / stack
+        directory.mkdir(exist_ok=True)
+        return directory
+
+    def _deploy(self, stack: str, project: dict[str, Any], *flags: str) -> str:
+        file = self._project_directory(stack) / "compose.yaml"
         file.write_text(json.dumps(project))
         return self.shoal("stack", "deploy", "--resolve-image=never", f"-c{file}", *flags, stack)
 
@@ -99,14 +114,25 @@ class Site:
             for part in problem.get("RemedyParts", ())
         )
 
-    @contextlib.contextmanager
-    def place_at_home(self) -> Iterator[None]:
+    def place_at_home(self) -> contextlib.AbstractContextManager[None]:
         """Pause the other nodes. Unlike a constraint, this leaves new tasks free to move later."""
-        for machine in (self.manager, self.third):
+        return self.pause(self.manager, self.third)
+
+    @contextlib.contextmanager
+    def pause(self, *machines: Machine) -> Iterator[None]:
+        for machine in machines:
             self._update_node(machine, Availability="pause")
         yield
-        for machine in (self.manager, self.third):
+        for machine in machines:
             self._update_node(machine, Availability="active")
+
+    def reboot(self, machine: Machine) -> None:
+        """Unlike `Machine.reboot`, this starts the site's own release again."""
+        if (daemon := machine.daemon) is not None:
+            daemon.signal(signal.SIGPWR)
+        wait_until(lambda: machine.daemon is None, f"{machine.name} shuts down", 60, POLL_S)
+        machine.halt()
+        self._start(machine)
 
     def scale(self, service: str, count: int) -> None:
         self._update(f"/services/{service}", Mode={"Replicated": {"Replicas": count}})
@@ -123,6 +149,15 @@ class Site:
             return list(map(state, tasks)) == ["running"] * count
 
         wait_until(all_run, f"{count} tasks of {service} run", 90, POLL_S)
+
+    def wait_successor(self, service: str, *states: str) -> None:
+        """Wait until a task of `service` has one of `states` on another machine than `home`."""
+
+        def exists() -> bool:
+            tasks = [task for task in self.wanted(service) if state(task) in states]
+            return any(self.machine_of(task) is not self.home for task in tasks)
+
+        wait_until(exists, f"a successor of {service} is {states[0]}", 90, POLL_S)
 
     def hurry(self, task: Task) -> None:
         """End the start of `solo`, or the work of the job."""

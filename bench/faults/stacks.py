@@ -9,6 +9,7 @@ from lab import stand_ins
 START_S = 15  # how long `solo` takes to start
 SOLO_PORT = 8080  # in the routing mesh
 FRONT_PORT = 8081  # leads to the task on the same node
+EXTRA_PORT = 8082  # in the routing mesh
 PYTHON = "python:3.13"
 _CHECKS = {"interval": "5s", "start_period": "2m", "start_interval": "250ms"}
 
@@ -59,6 +60,29 @@ def blog(release: int, directory: Path) -> dict[str, Any]:
     )
 
 
+def extra(start_s: int, **deploy: object) -> dict[str, Any]:
+    """Return a stack with one server, for a row that needs certain settings."""
+    return _project(app=_app(start_s, **deploy) | {"ports": [f"{EXTRA_PORT}:8000"]})
+
+
+def writer(log: Path, loss_grace: str) -> dict[str, Any]:
+    """Return a stack whose server appends a random id to `log`, until 8 s after its stop."""
+    labels = {"shoal.volumes": "anywhere"}
+    if loss_grace:
+        labels["shoal.loss_grace"] = loss_grace
+    # The host name would not tell the tasks apart, because a successor inherits it.
+    write = (
+        "cat /proc/sys/kernel/random/uuid >/tmp/id; "
+        f"while :; do cat /tmp/id >>/shared/{log.name}; sleep 0.2; done"
+    )
+    project = extra(0, labels=labels, update_config={"order": "stop-first"})
+    project["services"]["app"] |= {
+        "command": ["sh", "-c", f"trap 'sleep 8; exit' TERM; {write} & python /app 0 & wait"],
+        "volumes": [f"{log.parent}:/shared"],
+    }
+    return project
+
+
 def job() -> dict[str, Any]:
     """Return the spec of a job without a second attempt. It works until `Site.hurry` ends it."""
     work = ["sh", "-c", "trap 'exit 1' TERM; until [ -e /tmp/go ]; do sleep 0.5; done"]
@@ -72,9 +96,9 @@ def job() -> dict[str, Any]:
     }
 
 
-def _project(volume: str, **services: object) -> dict[str, Any]:
+def _project(*volumes: str, **services: object) -> dict[str, Any]:
     configs = {"app": {"file": str(Path(__file__).with_name("app.py"))}}
-    return {"services": services, "volumes": {volume: {}}, "configs": configs}
+    return {"services": services, "volumes": {name: {} for name in volumes}, "configs": configs}
 
 
 def _app(start_s: int, **deploy: object) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from bench.faults.stacks import FRONT_PORT, SOLO_PORT
+from bench.faults.stacks import EXTRA_PORT, FRONT_PORT, SOLO_PORT
 from lab.cluster import Cluster
 from lab.machine import Machine
 from lab.routes import Answer, Client
@@ -28,6 +28,7 @@ KINDS = {
     "local pool": (FRONT_PORT, "front/pool", "1"),
     "local new": (FRONT_PORT, "front/new", "1"),
     "blog": (80, "blog.test", ""),
+    "extra": (EXTRA_PORT, "extra", ""),
 }
 # Sent in each fourth period only. Their logins all arrive at the end of a fault, and are expensive.
 _RARE = ("new", "local new")
@@ -59,6 +60,7 @@ class Record:
     original: str = ""  # the host name of the task that `solo` had at the beginning
     replaced: list[str] = field(default_factory=list)  # the service of each new task, at the end
     job_states: list[str] = field(default_factory=list)  # of each of the job's tasks, at the end
+    writers: list[str] = field(default_factory=list)  # of a shared file, once for each turn
     errors: list[str] = field(default_factory=list)  # of commands, and of waiting in vain
 
     def now(self) -> float:

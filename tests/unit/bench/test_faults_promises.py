@@ -35,6 +35,11 @@ def test_websockets_have_five_seconds_after_the_successor() -> None:
     assert "port ended 6.0 s after" in late
 
 
+@pytest.mark.parametrize(("turns", "holds"), [("ab", True), ("abab", False), ("a", False)])
+def test_a_successor_writes_only_after_the_old_task(turns: str, holds: bool) -> None:
+    assert any(promises.one_writer_at_a_time(Record(writers=list(turns)))) != holds
+
+
 def test_failures_of_one_period_count_once() -> None:
     requests = [page(1, failed=True), page(1, failed=True), page(1.5), page(2, failed=True)]
     assert Record(requests=requests).error_s == 1
