@@ -1,7 +1,9 @@
 """Checks that data mounted in Shoal's directories is not deleted with them."""
 
 import os
+import signal
 import socket
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from click.testing import CliRunner
@@ -123,3 +125,20 @@ def test_uninstall_fails_if_data_is_left(state, tmp_path, monkeypatch, name, fla
     assert result.exit_code == code
     assert "is kept" in result.output
     assert "Deleted." not in result.output
+
+
+def test_with_kept_data_containers_are_only_stopped(state, tmp_path, monkeypatch):
+    (tmp_path / "run").mkdir()
+    config = tmp_path / "shoald.toml"
+    config.write_text(f'state_dir = "{state}"\nrun_dir = "{tmp_path}/run"\n')
+    daemon, module = MagicMock(), "cli.commands.host.uninstall"
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(f"{module}._daemon", daemon)
+    monkeypatch.setattr(f"{module}._has_containers", lambda _: not daemon.called)
+    monkeypatch.setattr(f"{module}.remove_sockets", Mock())
+    flags = ["--config", str(config), "--keep-data"]
+    assert "--force stops them" in str(CliRunner().invoke(uninstall, flags).exception)
+    assert CliRunner().invoke(uninstall, [*flags, "--force"]).exit_code == 0
+    daemon.assert_called_once_with(config, ends_by=signal.SIGUSR2)
+    assert (state / "volumes/a/_data/file").exists()
+    assert not (tmp_path / "run").exists()
