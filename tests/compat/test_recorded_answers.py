@@ -9,6 +9,7 @@ from lab import images
 from lab.cluster import Cluster
 from tests.support.finders.compare import KINDS, RECORDED
 from tests.support.lab.docker_cli import newest
+from tests.support.lab.matrices import split_cases
 
 pytestmark = pytest.mark.root
 
@@ -28,7 +29,9 @@ def alone(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Cluster
     return cluster
 
 
-@pytest.mark.parametrize("entry", ENTRIES, ids=lambda entry: entry["name"])
+@pytest.mark.parametrize(
+    "entry", split_cases(ENTRIES, in_ci=ENTRIES[::2]), ids=lambda entry: entry["name"]
+)
 def test_a_user_sees_the_same_as_with_docker(alone: Cluster, entry: dict[str, Any]) -> None:
     kind, case = KINDS[entry["kind"]], entry["case"]
     if case["client"] == "docker":

@@ -67,7 +67,6 @@ def test_deleting_the_state_directory_keeps_files_that_are_mounted_in_it(
     assert (source / "table").read_text() == "rows\n"
 
 
-@pytest.mark.release_check
 def test_uninstall_with_kept_data_leaves_nothing_in_the_kernel(
     cluster: Cluster, shoal: Docker, source: Path
 ) -> None:
