@@ -77,7 +77,7 @@ def play(cluster: Cluster, row: Row, *, has_caches: bool = False) -> Result:
     manager, home, third = cluster.machines
     _deploy(shell, has_caches=has_caches)
     repository = cluster.directory / "repository"
-    repository.mkdir()
+    repository.mkdir(exist_ok=True)
     orders = Orders(cluster)
     orders.create(home)
     result = Result(orders.writes)

@@ -4,12 +4,15 @@ import pytest
 
 from bench.faults import lost_database
 from lab.cluster import Cluster
+from tests.support.backups.cheap_keys import create_cheap_repository
+from tests.support.lab.hidden_files import laptop_directory
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 
 
-@pytest.mark.release_check
 def test_a_partition_leaves_one_writer_and_the_newer_rows_come_back(cluster: Cluster) -> None:
+    laptop_directory(cluster).mkdir(parents=True)
+    create_cheap_repository(cluster.directory / "repository", laptop_directory(cluster) / "kit")
     result = lost_database.play(cluster, lost_database.ROWS["database-cut"], has_caches=True)
     assert not list(result.broken()), result.output
     assert result.lost

@@ -98,7 +98,6 @@ def test_the_package_can_be_installed_upgraded_and_purged(system: OtherSystem) -
     assert left == set()
 
 
-@pytest.mark.release_check
 def test_the_package_says_what_is_missing_and_outlives_a_newer_python(system: OtherSystem) -> None:
     system.run("rm", "-f", "/usr/sbin/haproxy", "/usr/bin/restic", "/usr/sbin/iptables")
     said = system.run(*_DPKG, "--install", "/tmp/shoal.deb")

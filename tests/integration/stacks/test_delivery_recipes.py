@@ -192,7 +192,6 @@ def test_deploy_from_ci(site: Site) -> None:
     pipeline("1")  # the rollback before is no failure of this run
 
 
-@pytest.mark.release_check
 def test_follow_a_tag(site: Site) -> None:
     site.deploy("stable")
     site.install("follow-tag", SERVICES="shop_web")
