@@ -11,6 +11,7 @@ from tests.support.behaviour_diff.__main__ import run
 from tests.support.behaviour_diff.checkout import start_player
 from tests.support.behaviour_diff.generator import generate
 from tests.support.behaviour_diff.play_server import play_here
+from tests.support.ci_sample import first_in_ci
 from tests.support.paths import ROOT
 
 # It has a wiki and a Redis with files, a crash of that Redis, `env set`, a release and a rollback.
@@ -52,13 +53,13 @@ def force_each_update(patch):
 
 @pytest.mark.parametrize(
     ("plant", "heading", "text"),
-    [
+    first_in_ci(
         (refuse_changes_of_redis, "A new refusal", "exit code 1, was 0"),
         (restart_later, "A longer gap", "shop_queue does not serve for"),
         (rename_kept_volumes, "Another volume", "shop_wiki has shop_wiki-kept:/data"),
         (hand_on_no_volumes, "Another volume", "a task of shop_queue has lost"),
         (force_each_update, "A needless restart", "shop_wiki starts 1 tasks, was 0"),
-    ],
+    ),
 )
 def test_a_planted_change_is_listed_under_its_kind(plant, heading, text, monkeypatch, capsys):
     base = unchanged_reply()

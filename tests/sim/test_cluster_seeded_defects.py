@@ -19,6 +19,7 @@ from manager.orchestrator.task_reaper import Reaper
 from manager.scheduler import task_resources
 from manager.scheduler.scheduler import Scheduler
 from manager.store.store import Tx
+from tests.support.ci_sample import first_in_ci
 from tests.support.simulation.cluster_chaos import run
 
 Patch = pytest.MonkeyPatch
@@ -90,7 +91,7 @@ FIRST_SEEDS = {host_ports_are_not_counted: 2, changes_in_large_services_are_miss
 
 @pytest.mark.parametrize(
     ("defect", "words"),
-    [
+    first_in_ci(
         (updates_take_all_at_once, "updated at once"),
         (jobs_run_all_at_once, "at once"),
         (addresses_are_free_when_a_task_is_told_to_stop, "belongs to"),
@@ -98,7 +99,7 @@ FIRST_SEEDS = {host_ports_are_not_counted: 2, changes_in_large_services_are_miss
         (old_tasks_are_never_deleted, "still being removed"),
         (changes_in_large_services_are_missed, "wanted"),
         (a_loop_writes_without_end, "still writing"),
-    ],
+    ),
 )
 async def test_the_simulation_finds_an_added_defect(
     monkeypatch: Patch, defect: Callable[[Patch], None], words: str

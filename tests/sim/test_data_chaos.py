@@ -10,6 +10,7 @@ import pytest
 from manager.dispatcher.assignments import volume_fence as leader_fence
 from manager.orchestrator import orchestrator
 from manager.volume_rules import sharing
+from tests.support.ci_sample import first_in_ci
 from tests.support.simulation.chaos_seeds import chaos_seeds
 from tests.support.simulation.data_chaos import run
 from worker.agent import volume_fence as agent_fence
@@ -39,7 +40,9 @@ def tasks_leave_their_home(patch: Patch) -> None:
 
 @pytest.mark.parametrize(
     ("defect", "words"),
-    [(nothing_waits_for_a_volume, "second writer"), (tasks_leave_their_home, "older files")],
+    first_in_ci(
+        (nothing_waits_for_a_volume, "second writer"), (tasks_leave_their_home, "older files")
+    ),
 )
 async def test_the_simulation_finds_an_added_defect(
     monkeypatch: Patch, defect: Callable[[Patch], None], words: str

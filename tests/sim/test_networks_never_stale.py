@@ -22,6 +22,7 @@ from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from manager.dispatcher.requests import network_attachments
+from tests.support.ci_sample import first_in_ci
 from tests.support.simulation.network_world import NetMachine, NetworkWorld
 from worker.network import endpoint_table as table
 from worker.network.controller import vips
@@ -285,7 +286,7 @@ def container_addresses_are_not_released(patch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize(
     "defect",
-    [
+    first_in_ci(
         container_addresses_are_not_released,
         old_routes_stay,
         old_backends_stay,
@@ -297,7 +298,7 @@ def container_addresses_are_not_released(patch: pytest.MonkeyPatch) -> None:
         old_public_keys_stay,
         refused_changes_are_not_repeated,
         dns_answers_are_cached_forever,
-    ],
+    ),
 )
 async def test_the_simulation_finds_an_added_defect(
     tmp_path: Path, defect: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch

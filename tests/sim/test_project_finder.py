@@ -7,6 +7,7 @@ import pytest
 
 from manager.deployments import data_losses, file_conflicts, variable_origins
 from manager.deployments.file_merge import FileMerge
+from tests.support.ci_sample import first_in_ci
 from tests.support.finders.project_finder.draw import sequence
 from tests.support.finders.project_finder.runs import run
 
@@ -183,14 +184,14 @@ def test_a_random_sequence_keeps_the_rules(seed):
 
 @pytest.mark.parametrize(
     ("module", "guard", "name", "finding"),
-    [
+    first_in_ci(
         (data_losses, "find", "two renames", "data behind without a yes"),
         (variable_origins, "find_losses", "a developer's env file", "another's value"),
         (file_conflicts, "of_service", "a conflict", "does not show an edit"),
         (FileMerge, "_is_only_absent", "a clone without a deployed key", "stops needlessly"),
         (FileMerge, "_may_remove", "a generated page", "stops needlessly"),
         (variable_origins, "_is_from", "CI's own variable from a new directory", "needlessly"),
-    ],
+    ),
 )
 def test_the_finder_notices_a_missing_guard(monkeypatch, module, guard, name, finding):
     monkeypatch.setattr(module, guard, lambda *_, **__: [])

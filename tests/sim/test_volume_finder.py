@@ -14,6 +14,7 @@ from manager.volume_rules import (
     sharing,
     stack_boundaries,
 )
+from tests.support.ci_sample import first_in_ci
 from tests.support.finders.volume_finder.draw import sequence
 from tests.support.finders.volume_finder.runs import run
 from tests.support.lab.matrices import split_cases
@@ -320,7 +321,7 @@ def test_a_drawn_sequence_keeps_the_promise(seed: int) -> None:
 
 @pytest.mark.parametrize(
     ("module", "rule", "case", "kind"),
-    [
+    first_in_ci(
         (node_reports, "is_copy_needed", "a prune on a drained home", "pruned"),
         (scheduler, "has_data_binds", "a renamed service keeps its directory", "empty"),
         (data_risks, "split_copies", "spread replicas become one", "silent split"),
@@ -330,7 +331,7 @@ def test_a_drawn_sequence_keeps_the_promise(seed: int) -> None:
         (stack_boundaries, "_defined_volumes", "a second stack", "foreign volume"),
         (stack_boundaries, "_defined_volumes", "a second stack that would wait", "foreign volume"),
         (data_losses, "find", "a rollback after an upgrade", "database swapped"),
-    ],
+    ),
 )
 def test_the_finder_notices_a_missing_rule(
     monkeypatch: pytest.MonkeyPatch, module: object, rule: str, case: str, kind: str

@@ -9,12 +9,17 @@ from collections.abc import Callable, Mapping
 
 import pytest
 from hypothesis import settings
+from hypothesis.internal.conjecture import providers
 
+from tests.support.ci_sample import mark_further_seed
 from tests.support.paths import ROOT
 from tests.support.simulation.virtual_time import loop_factories
 
 settings.register_profile("shoal", derandomize=True, deadline=None)
 settings.load_profile("shoal")
+# Hypothesis would parse all loaded modules for constants to try. That takes ten seconds, and makes
+# a test's examples depend on which other tests have run.
+providers.is_local_module_file = lambda _: False
 
 # Files that take about five seconds or more, most because each test builds a cluster in memory.
 # Checks of the manual and of the code's structure stay in `make test`.
@@ -68,6 +73,7 @@ SLOW = {
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
+    mark_further_seed(item)
     if item.path in SLOW:
         item.add_marker("slow")
 

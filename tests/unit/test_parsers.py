@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from tests.support.ci_sample import first_in_ci
 from tests.support.finders import fuzz
 from tests.support.finders.inner_parsers import HANDOVER, MEMBERS, RECORD, pack
 from tests.support.finders.parser_table import PARSERS
@@ -13,21 +14,23 @@ from tests.support.steps import TooManySteps
 FAILURES = (Exception, fuzz.Hang, TooManySteps)
 
 
-def seeds() -> range:
+def seeds(part: str) -> range:
     if os.environ.get("PARSER") and (seed := os.environ.get("SEED")):
         return range(int(seed), int(seed) + 1)
-    return range(int(os.environ.get("INPUTS", 3 * fuzz.ROUND)))
+    inputs = range(int(os.environ.get("INPUTS", 3 * fuzz.ROUND)))
+    return inputs[: fuzz.ROUND] if part == "first" else inputs[fuzz.ROUND :]
 
 
 @pytest.mark.sweep
 @pytest.mark.filterwarnings("ignore::FutureWarning")  # of `re`, about a filter such as [a--z]
 @pytest.mark.parametrize("name", [os.environ["PARSER"]] if os.environ.get("PARSER") else PARSERS)
-def test_a_parser_withstands_mutations(name: str) -> None:
+@pytest.mark.parametrize("part", first_in_ci("first", "further"))
+def test_a_parser_withstands_mutations(name: str, part: str) -> None:
     parser = PARSERS[name]
     for valid in parser.valid:
         parser.read(valid)
     with fuzz.guarded():
-        for seed in seeds():
+        for seed in seeds(part):
             data = fuzz.mutated(parser, seed)
             try:
                 fuzz.check(parser, data)
