@@ -1,8 +1,13 @@
-"""Several checkouts of a project, which use the real commands and the real API. No task runs."""
+"""Several checkouts of a project, which use the real commands and the real API.
+
+The manager has the product's components, but no loop and no task runs: these tests read what a
+command has stored. To test what happens next, use `simulated_cluster`.
+"""
 
 import asyncio
 import contextlib
 import json
+import random
 
 from aiohttp.test_utils import TestClient, TestServer
 from click.testing import CliRunner
@@ -16,6 +21,7 @@ from common.model.service import Service
 from node.api.app import make_app
 from node.listeners.leader_proxy import CALLER_HEADER
 from tests.support.api_daemon import api_daemon
+from tests.support.simulation.product_leader import manager_components
 
 
 class Team:
@@ -78,6 +84,15 @@ class Team:
         return dict(line.partition("=")[::2] for line in self.web.task_template.container_spec.env)
 
 
+def _use_product_components(manager):
+    components = manager_components(manager.store, random.Random(2))
+    leader = components.create_leader_components()
+    manager.api = components.api
+    manager.leader_components = leader
+    manager.dispatcher = leader.dispatcher
+    manager.route_monitor = leader.routes.monitor
+
+
 @contextlib.contextmanager
 def running_team(tmp_path, monkeypatch):
     """Yield a Team whose cluster has no stack."""
@@ -87,6 +102,7 @@ def running_team(tmp_path, monkeypatch):
             api_daemon(tmp_path / "node", monkeypatch) as daemon,
             TestClient(TestServer(make_app(daemon, forwarded=True))) as http,
         ):
+            _use_product_components(daemon.manager)
             ready.set_result((http, daemon.manager.store))
             await done.wait()
 
