@@ -18,6 +18,11 @@ from cli.client.ssh import SharedSshSession, SshUrl
 _LOGIN_S = 600.0  # the user may have to confirm a key, or to type a password
 _IDLE_S = 900  # an unused connection ends by itself after this time, as after `kill -9`
 _ERROR_LINES = 15
+_SSH_FAILED = 255  # the exit code of ssh itself
+
+
+class SshFailed(CliError):
+    """The connection has failed. A command that has begun on the machine may still run."""
 
 
 class SshSession:
@@ -150,7 +155,8 @@ class SshSession:
                 both = (done.stdout + b"\n" + errors.read()).decode(errors="replace")
                 lines = [line for line in both.splitlines() if line.strip()]
                 said = "\n  ".join(lines[-_ERROR_LINES:]) or f"exit code {done.returncode}"
-                raise CliError(f"{self.name}: {said}")
+                kind = SshFailed if done.returncode == _SSH_FAILED else CliError
+                raise kind(f"{self.name}: {said}")
         return done.stdout.decode(errors="replace")
 
 

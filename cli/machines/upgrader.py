@@ -18,7 +18,7 @@ from cli.client.errors import ApiError, CliError, MalformedResponse
 from cli.machines import host_setup, moved_tasks, restart_hold, upgrade_plan
 from cli.machines.machine_facts import MachineFacts, gather_facts
 from cli.machines.release_packages import ReleasePackages, build_command
-from cli.machines.ssh_session import SshSession
+from cli.machines.ssh_session import SshFailed, SshSession
 from cli.machines.upgrade_plan import Member, UpgradeStep
 from cli.output.output_file import open_atomic
 from common.model.extension_labels import UPGRADE
@@ -325,7 +325,8 @@ class NodeUpgrader:
             self._wait(lambda: self._check_daemon(login, release))
             self._wait(lambda: self._check_node(member.id, release))
         except CliError as error:
-            restart_hold.end(login)
+            if not isinstance(error, SshFailed):  # the installation outlasts its connection
+                restart_hold.end(login)
             self._name_moved_tasks()
             raise CliError(self._stop_message(member, before, release, error)) from error
         restart_hold.end(login)  # not after Ctrl-C, because the installation goes on then
@@ -389,7 +390,7 @@ class NodeUpgrader:
         lines = [
             f"{member.name} has not returned with {release}: {error}",
             "The upgrade has stopped here, and no further node was changed.",
-            f"While {member.name} stays away, its tasks are replaced as those of a lost node.",
+            f"If {member.name} stays away, its tasks are replaced as those of a lost node.",
             f"The way on: mend the cause, which `{_SEE_LOG}` on {login.name} may show. Then run "
             "this command again.",
         ]

@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 
+import pytest
+
 from node.membership.restart_announcer import announce_restart
 from tests.sim.cluster.steps import placing_on
 from tests.support.cluster.cluster import simulated_cluster
@@ -53,3 +55,13 @@ async def test_the_next_leader_keeps_the_tasks_of_the_last_one():
             await leader.stop_daemon()
             await asyncio.sleep(25)
             assert runs_on(cluster, "db") == [leader.name]
+
+
+@pytest.mark.release_check
+async def test_the_hold_ends_when_the_machine_fails():
+    async with simulated_cluster(workers=1) as cluster, held(cluster, cluster["w1"], limit_s=300):
+        await cluster["w1"].stop_daemon()
+        await asyncio.sleep(30)
+        assert runs_on(cluster, "db") == ["w1"]
+        cluster["w1"].power_off()
+        await cluster.until(lambda: "m1" in runs_on(cluster, "db"), 15)

@@ -7,8 +7,10 @@ from unittest.mock import Mock
 import pytest
 
 from cli.client.errors import CliError
+from cli.client.ssh import parse_ssh_url
 from cli.machines import restart_hold, upgrade_plan, upgrader
 from cli.machines.machine_facts import MachineFacts
+from cli.machines.ssh_session import SshSession
 from cli.machines.upgrade_plan import Member
 from common.release_versions import FLOOR
 from common.version import VERSION
@@ -121,6 +123,18 @@ def test_a_failure_ends_the_hold_but_ctrl_c_does_not(holds, error, last):
     with pytest.raises(type(error)):
         cluster.run()
     assert holds[-1] == ("m2", last)
+
+
+def test_a_broken_connection_does_not_end_the_hold(holds, tmp_path, monkeypatch):
+    (tmp_path / "ssh").write_text("#!/bin/sh\necho Broken pipe >&2; exit 255\n")
+    (tmp_path / "ssh").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    login = SshSession(name="m2", destination=parse_ssh_url("ssh://m2"), control=tmp_path / "c")
+    cluster = Cluster(*managers())
+    cluster._install = lambda *_: login.run("true")
+    with pytest.raises(CliError, match="Broken pipe"):
+        cluster.run()
+    assert holds == [("m2", "key")]
 
 
 def test_a_task_that_has_moved_is_named_once():
