@@ -11,18 +11,16 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from common.docker.value_syntax import is_wildcard_address
-from common.model import project_mounts
 from common.model.caller_context import non_admin_caller
 from common.model.container import LOG_DRIVERS
 from common.model.extension_labels import API, STACK
 from common.model.host_paths import PathsFoundOnNode
-from common.model.mounts import TIME_ZONE_FILES
 from common.model.node import Node
 from common.model.remedy import command
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, Task, TaskState, TaskStatus
-from common.protocol.api_socket import DOCKER_SOCKETS, NODE_SOCKET
+from common.protocol.api_socket import DOCKER_SOCKETS
 from common.volumes import service_kind
 from common.volumes.database_table import DATABASE_PORTS
 from manager.deployments.service_order import is_one_time_job
@@ -33,6 +31,7 @@ from manager.scheduler.filters import FilterKind, filters_for_task
 from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.task_resources import required_resources
 from manager.specs import defaults, extensions, local_volumes
+from manager.specs.host_paths import required_host_paths
 from manager.store.view import View
 from manager.volume_rules import records, volume_rights
 
@@ -125,22 +124,6 @@ def _dropped_routes(stack: StackSpec, deployed: dict[str, ServiceSpec]) -> Itera
         for name in names:
             if name not in kept:
                 yield f"{spec.name} loses its route {name}{why}"
-
-
-def required_host_paths(spec: ServiceSpec) -> list[str]:
-    """Return the paths that a node has to have for `spec`, and does not provide by itself."""
-    container = _container(spec)
-    created = {one.target for one in project_mounts.from_spec(container) if one.kind == "host"}
-    sources = [
-        mount.source
-        for mount in container.mounts
-        if mount.type == "bind"
-        and not (mount.bind_options and mount.bind_options.create_mountpoint)
-        and mount.target not in created
-        and mount.source not in (NODE_SOCKET, *TIME_ZONE_FILES)
-    ]
-    sources += [device.partition(":")[0] for device in extensions.parse_stored(spec).devices]
-    return [path for path in dict.fromkeys(sources) if path.startswith("/") and "{{" not in path]
 
 
 def bind_volume_paths(spec: ServiceSpec) -> dict[str, str]:

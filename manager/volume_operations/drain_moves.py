@@ -3,24 +3,29 @@
 import contextlib
 import shlex
 from collections import Counter
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Sequence
 from graphlib import CycleError, TopologicalSorter
 
 import msgspec
 
 from common.errors import Conflict, ShoalError, describe_error
 from common.model.base import Model
+from common.model.extension_labels import STACK
+from common.model.host_paths import PATHS_MAX
 from common.model.node import Node
 from common.model.service import CompanionVolume, Service
 from common.model.task import Task
 from common.model.volume import is_bind_record_name
+from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.orchestrator import dependencies
 from manager.orchestrator.reconcile_state import should_run
 from manager.queries.nodes import hostname_or_id, unique_name_or_id
+from manager.specs.host_paths import required_host_paths
 from manager.specs.local_volumes import bind_record_names
 from manager.store.view import View
 from manager.volume_operations import move_checks, move_plan
 from manager.volume_operations.change_types import Move
+from manager.volume_operations.host_path_query import query_host_paths
 from manager.volume_operations.volume_moves import VolumeMoves
 from manager.volume_rules import homes, records, sharing
 from manager.volume_rules.sharing import SharingMode
@@ -48,11 +53,17 @@ class DrainMovePlanner:
     """Plans for one drain. Each move counts with the room that the earlier ones take."""
 
     def __init__(
-        self, view: View, moves: VolumeMoves, source: Node, silent: Container[str]
+        self,
+        view: View,
+        moves: VolumeMoves,
+        requests: VolumeRequests,
+        source: Node,
+        silent: Container[str],
     ) -> None:
         """`silent` has the ids of the nodes that do not answer, although they are not down."""
         self._view = view
         self._moves = moves
+        self._requests = requests
         self._source = source
         self._silent = silent
         self._planned: list[move_checks.PlannedChange] = []
@@ -77,10 +88,11 @@ class DrainMovePlanner:
     async def _choose(self, group: _Group, *, asks_nodes: bool) -> Node:
         """Return the node with the fewest tasks that can take `group`. Raises Conflict."""
         _check_source(self._view, group, self._source)
+        missing = await self._missing_paths(group)
         suitable, unsuitable, refusals = [], [], []
         for node in sorted(self._others(), key=lambda n: (self._load[n.id], hostname_or_id(n))):
             try:
-                _check_destination(self._view, group, self._source, node)
+                _check_destination(self._view, group, self._source, node, missing.get(node.id, ()))
                 suitable.append(node)
             except Conflict as error:
                 unsuitable.append(str(error))
@@ -95,10 +107,25 @@ class DrainMovePlanner:
             except ShoalError as error:
                 refusals.append(describe_error(error))
                 continue
+            _check_not_pinned(self._view, group, self._source, node)
             self._planned.append((group.services, move))
             self._load[node.id] += len(group.services)
             return node
         raise Conflict([*refusals, *unsuitable, "no other node is ready and active"][0])
+
+    async def _missing_paths(self, group: _Group) -> dict[str, list[str]]:
+        """Return the needed paths of the drained node that others are known to lack, by node id."""
+        paths = sorted({path for one in group.services for path in required_host_paths(one.spec)})
+        if not paths:
+            return {}
+        nodes = [self._source, *self._others()]
+        rows = await query_host_paths(self._requests, nodes, tuple(paths[:PATHS_MAX]))
+        own = next(row.found for row in rows if row.node_id == self._source.id)
+        return {
+            row.node_id: [path for path in own if path not in row.found]
+            for row in rows
+            if not row.unknown
+        }
 
     def _others(self) -> Iterator[Node]:
         for node in self._view.find(Node):
@@ -171,9 +198,28 @@ def _check_source(view: View, group: _Group, source: Node) -> None:
             )
 
 
-def _check_destination(view: View, group: _Group, source: Node, node: Node) -> None:
+def _check_not_pinned(view: View, group: _Group, source: Node, node: Node) -> None:
+    """A move would rewrite such a constraint, and the compose file would then be refused."""
+    for service in group.services:
+        if STACK in service.spec.labels and move_plan.is_pinned_to(service.spec, source):
+            name = unique_name_or_id(view, node.id)
+            raise Conflict(
+                f"a constraint keeps service {service.spec.name} on {hostname_or_id(source)}; "
+                f"remove it from the compose file, or name {name} in it, and run: "
+                f"{_command(view, group.volumes[0], source, name)}"
+            )
+
+
+def _check_destination(
+    view: View, group: _Group, source: Node, node: Node, missing_paths: Sequence[str]
+) -> None:
     for service in group.services:
         move_plan.check_constraints(service, source, node)
+    if missing_paths:
+        raise Conflict(
+            f"node {hostname_or_id(node)} lacks {', '.join(missing_paths)}, which the tasks use on "
+            f"{hostname_or_id(source)}; put that there first"
+        )
     for name in group.volumes:
         if any(c.node_id == node.id for c in records.existing_copies(records.get(view, name))):
             raise Conflict(

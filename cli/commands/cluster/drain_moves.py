@@ -18,7 +18,7 @@ DrainMove = dict[str, Any]
 
 
 def fetch_advice(client: Client, node_id: str) -> list[DrainMove]:
-    """Return the moves without asking any node, or none if the leader cannot plan them."""
+    """Return the moves without the slow checks, or none if the leader cannot plan them."""
     try:
         return list(client.get(f"/shoal/nodes/{node_id}/moves"))
     except CliError:  # a drain works without them, as under a leader before 0.8.0
@@ -46,11 +46,15 @@ def advise(moves: list[DrainMove], node: str) -> None:
     """Say how the services that wait for the drained `node` can run again."""
     possible = [move for move in moves if not move.get("Obstacle")]
     lines = [f"Warning: {_obstacle(move)}" for move in moves if move.get("Obstacle")]
-    if possible:
-        lines += ["To run the services on other nodes:"]
-        lines += map(_command_line, possible)
-    if possible == moves:
-        lines += [f"Or in one step: shoal node drain --move-volumes {shlex.quote(node)}"]
+    one_step = f"shoal node drain --move-volumes {shlex.quote(node)}"
+    services = [name for move in moves for name in move["Services"]]
+    if possible == moves and len(set(services)) < len(services):
+        # By itself, the move of one replica ends as unverified, because the others still wait.
+        lines += [f"To run the services on other nodes: {one_step}"]
+    elif possible:
+        lines += ["To run the services on other nodes:", *map(_command_line, possible)]
+        if possible == moves:
+            lines += [f"Or in one step: {one_step}"]
     for line in lines:
         click.echo(fmt.replace_control_chars(line), err=True)
 

@@ -136,6 +136,7 @@ class NodeRoutes:
         planner = DrainMovePlanner(
             manager.store.view(),
             manager.leader_components.volume_moves,
+            manager.dispatcher.local_volumes,
             manager.api.nodes.get(request.match_info["id"]),
             manager.dispatcher.silent_nodes(),
         )

@@ -16,6 +16,7 @@ from common.model.node import Node
 from common.model.stack import StackSpec
 from manager.api.stack_validation import Accepted, Refused, validate_deployment
 from manager.diagnosis import preflight
+from manager.specs.host_paths import required_host_paths
 from manager.volume_operations.host_path_query import query_host_paths
 from node.api.cluster import spec_validation
 from node.api.cluster.services import leading_manager
@@ -30,7 +31,7 @@ async def check_node_requirements(daemon: Backend, stack: StackSpec) -> prefligh
         view = manager.store.view()
     nodes = view.find(Node)
     with contextlib.suppress(Invalid):  # invalid specs are refused with better messages
-        paths = {path for spec in stack.services for path in preflight.required_host_paths(spec)}
+        paths = {path for spec in stack.services for path in required_host_paths(spec)}
         paths.update(*(preflight.bind_volume_paths(spec).values() for spec in stack.services))
         if paths and non_admin_caller() is None:  # only admins may query host paths
             with contextlib.suppress(Invalid):  # too many to ask for

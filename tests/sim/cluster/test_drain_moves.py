@@ -1,12 +1,15 @@
 """A drain names the moves that keep its services running, and `--move-volumes` carries them out."""
 
 import re
+from unittest.mock import patch
 
 import pytest
 
 from tests.sim.cluster.steps import deploy, output_of, placing_on
 from tests.support.cluster.cluster import simulated_cluster
+from tests.support.cluster.daemon_process import current_machine
 from tests.support.cluster.queries import only_process, runs_on
+from worker.volumes import host_paths
 
 HEALTHY = {"test": ["CMD", "true"], "interval": "1s"}
 SHOP = {
@@ -98,7 +101,7 @@ async def test_the_volumes_of_a_node_that_is_drained_already_move_with_those_of_
 
 
 @pytest.mark.release_check
-async def test_a_constraint_for_the_node_moves_along_and_others_choose_the_destination():
+async def test_no_constraint_of_a_compose_file_is_overruled():
     rules = {"pinned": "node.hostname==w1", "db": "node.role==worker"}
     services = {
         name: {
@@ -112,7 +115,11 @@ async def test_a_constraint_for_the_node_moves_along_and_others_choose_the_desti
         await deploy_on_w1(cluster, services)
         plan = await output_of(cluster, "node drain --dry-run w1")
         assert sorted(moves_in(plan)) == ["volume move a_db w2", "volume move a_pinned m1"]
-        assert "remove that constraint" in await output_of(cluster, "node drain --move-volumes w1")
+        said = await output_of(cluster, "node drain --move-volumes w1", code=1)
+        assert "a constraint keeps service a_pinned on w1" in said
+        await cluster.shoal("stack deploy a")
+        await cluster.shoal(*moves_in(said))
+        await cluster.shoal("node drain --move-volumes w1")
         assert places(cluster, services) == {"m1", "w2"}
 
 
@@ -141,8 +148,27 @@ async def test_replicas_of_one_node_move_with_their_own_volumes(policy, is_drain
             await cluster.shoal("service create --name kv --replicas 2", *flags, "kv")
         for process in cluster.running("kv"):
             process.write("/data/owner", process.name)
-        if is_drained:
-            await cluster.shoal("node drain --wait w1")
+        if is_drained:  # the move of one replica would exit with 3, as the other still waits
+            said = await output_of(cluster, "node drain --wait w1")
+            assert not moves_in(said)
+            assert "shoal node drain --move-volumes w1" in said
         await cluster.shoal("node drain --move-volumes w1")
         assert sorted(runs_on(cluster, "kv")) == ["m1", "w2"]
         assert all(one.read("/data/owner") == one.name for one in cluster.running("kv"))
+
+
+async def test_a_service_moves_only_to_a_node_with_the_directory_that_it_reads():
+    def find_existing(paths):
+        return {path: "directory" for path in paths if path in current_machine().directories}
+
+    services = {"db": {"image": "db", "volumes": ["d:/data", "/srv/conf:/conf:ro"]}}
+    async with simulated_cluster(workers=1) as cluster:
+        with patch.object(host_paths, "find_existing", find_existing):
+            cluster["w1"].make_directory("/srv/conf")
+            await deploy_on_w1(cluster, services)
+            said = await output_of(cluster, "node drain --move-volumes w1", code=1)
+            assert runs_on(cluster, "a_db") == ["w1"], said
+            assert "node m1 lacks /srv/conf" in said
+            cluster["m1"].make_directory("/srv/conf")
+            await cluster.shoal("node drain --move-volumes w1")
+            assert places(cluster, services) == {"m1"}
