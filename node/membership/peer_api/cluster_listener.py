@@ -40,12 +40,12 @@ from manager.manager import Manager
 from node.host.daemon_limits import API_BODY_LIMIT
 from node.listeners.cluster_server import ClusterServer, mark_authenticated
 from node.listeners.leader_proxy import LEADER_WAIT_S, NOT_LEADER
-from node.membership import overlay_check
 from node.membership.addresses import clone_detection
 from node.membership.peer_api import (
     authorization,
     image_replication,
     layer_transfer,
+    overlay_status,
     task_api_relay,
     volume_transfer,
 )
@@ -132,7 +132,7 @@ class ClusterListener:
         demote = lead(object, lambda manager, node, _: manager.demote_leaving_manager(node))
         leave = lead(LeaveRequest, lambda manager, node, how: manager.mark_node_down(node, how))
         pause = lead(object, lambda manager, node, _: manager.extend_node_grace(node))
-        overlay = lead(object, overlay_check.answer)
+        overlay = lead(object, overlay_status.answer)
         return [
             Route("GET", layer_transfer.PATH, AllowedCallers.NODE, ServedBy.NODE, self._layer),
             Route("POST", OFFER_PATH, AllowedCallers.NODE, ServedBy.NODE, self._image_offer),
@@ -189,7 +189,7 @@ class ClusterListener:
             Route("POST", "/raft/leave", AllowedCallers.NODE, ServedBy.LEADER, demote),
             Route("POST", "/node/leave", AllowedCallers.NODE, ServedBy.LEADER, leave),
             Route("POST", "/node/pause", AllowedCallers.NODE, ServedBy.LEADER, pause),
-            Route("POST", overlay_check.PATH, AllowedCallers.NODE, ServedBy.LEADER, overlay),
+            Route("POST", overlay_status.PATH, AllowedCallers.NODE, ServedBy.LEADER, overlay),
             Route(
                 "POST",
                 audit.PATH,
