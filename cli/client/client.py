@@ -236,6 +236,7 @@ class Client:
         if method not in _READING:
             self._check_change(path)
         connection = self.connection(None if patient else TIMEOUT_S)
+        connection.is_change = method not in _READING
         kind = {"Content-Type": content_type} if body is not None else {}
         try:
             response = connection.request(method, url, {**kind, **(headers or {})}, body)
@@ -265,7 +266,7 @@ class Client:
         )
         self._check_change(path)
         connection = self.connection()
-        connection.is_hijacked = True
+        connection.is_hijacked = connection.is_change = True
         raw = self._connected(connection)
         connection.has_sent, data = True, b""
         try:

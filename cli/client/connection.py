@@ -23,6 +23,8 @@ Body = bytes | IO[bytes] | Iterable[bytes]
 PIECE = 65536  # maximum number of bytes to read at once, and the maximum length of a line
 CONNECT_S = 30.0  # also for requests whose answer has no time limit
 NO_ROUTE = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN)
+# Writes of this size soon fill the buffers, unless the daemon reads them. Typed keys never do.
+_BULK_SIZE = 1024
 _HEADERS_MAX = 100
 _SWITCHING = 101  # after this status, the connection carries another protocol
 _WITHOUT_BODY = (204, 304)
@@ -43,6 +45,7 @@ class Connection:
     """A connection for one request. Each subclass opens its socket in another way."""
 
     host = "localhost"  # for the header Host
+    notices_lost_machine = True  # whether it ends without the watchdog if the machine is gone
 
     def __init__(self, timeout: float | None) -> None:
         self.timeout = timeout
@@ -50,6 +53,7 @@ class Connection:
         self.watchdog: _Watcher | None = None
         self.can_fail_over = this_thread.can_fail_over  # as of its last use
         self.is_hijacked = False
+        self.is_change = False  # whether its end may cancel work, such as a build or an exec
         self._lost = ""  # why the connection has died
         # A weak reference, so that a response that is dropped still closes its socket.
         self._socket: Callable[[], socket.socket | None] = lambda: None
@@ -136,6 +140,8 @@ class UnixConnection(Connection):
 
 
 class TcpConnection(Connection):
+    notices_lost_machine = False  # keep-alive rests while sent data is unconfirmed
+
     def __init__(self, name: str, port: int, timeout: float | None) -> None:
         super().__init__(timeout)
         if not name.isprintable() or " " in name:
@@ -217,6 +223,17 @@ class _WatchedSocket(socket.socket):
     def __init__(self, sock: socket.socket, connection: Connection) -> None:
         super().__init__(fileno=sock.detach())
         self._connection = connection
+
+    def send(self, data: Any, flags: int = 0, /) -> int:
+        sent = super().send(data, flags)
+        if sent >= _BULK_SIZE and self._connection.watchdog is not None:
+            self._connection.watchdog.record_data()  # on a slow link, an upload crowds out pings
+        return sent
+
+    def sendall(self, data: Any, flags: int = 0, /) -> None:
+        rest = memoryview(data)
+        while rest:
+            rest = rest[self.send(rest[:PIECE], flags) :]
 
     def recv(self, size: int, flags: int = 0, /) -> bytes:
         return self._receive(super().recv, size, flags)

@@ -17,12 +17,14 @@ TICK_S = 0.5
 QUIET_S = 1.5  # from the last data to the first ping
 PING_PERIOD_S = 5.0  # from an answered ping to the next one
 FAIL_OVER_S = 5.0  # from an unanswered ping to the search for another manager
+OVERLOAD_S = 600.0  # replaces SILENCE_S for work that may itself have made the machine swap
 
 
 class Watchdog:
     """Aborts the connections to the daemon at `host` if it answers no ping for `SILENCE_S`.
 
     Those whose requests can go to another manager are aborted earlier, if `find_other` finds one.
+    Those whose work would be lost get `OVERLOAD_S`, unless the whole machine may be gone.
     """
 
     def __init__(
@@ -40,6 +42,7 @@ class Watchdog:
         self._connections: set[Connection] = set()
         self._is_running = False
         self._overdue_s = -QUIET_S  # since a ping became due; negative before that
+        self._silent_s = 0.0  # the full periods of SILENCE_S since the last sign of life
         self._threads: dict[Callable[[], None], threading.Thread] = {}
 
     def watch(self, connection: Connection) -> None:
@@ -55,6 +58,7 @@ class Watchdog:
         """Record that the daemon has sent or taken data."""
         with self._lock:
             self._overdue_s = min(self._overdue_s, -QUIET_S)
+            self._silent_s = 0
 
     def _run(self) -> None:
         while True:
@@ -70,8 +74,11 @@ class Watchdog:
 
     def _check(self, connections: list[Connection], overdue_s: float) -> None:
         if overdue_s >= SILENCE_S:
-            self.record_data()  # later connections get their own time
-            self._abort(connections)
+            with self._lock:
+                self._overdue_s = -QUIET_S  # later connections get their own time
+                self._silent_s += SILENCE_S
+                may_recover = self._silent_s < OVERLOAD_S
+            self._abort([each for each in connections if not (may_recover and _is_spared(each))])
             return
         if overdue_s >= 0:
             self._start_unless_running(self._ping)
@@ -103,6 +110,7 @@ class Watchdog:
                 return
         with self._lock:
             self._overdue_s = -PING_PERIOD_S
+            self._silent_s = 0
 
     def _fail_over(self) -> None:
         if self._find_other():
@@ -113,6 +121,10 @@ class Watchdog:
     def _abort(self, connections: list[Connection]) -> None:
         for connection in connections:
             connection.abort(f"{self._host} does not answer")
+
+
+def _is_spared(connection: Connection) -> bool:
+    return connection.is_change and connection.notices_lost_machine and not connection.can_fail_over
 
 
 def _wait_for_tick() -> None:

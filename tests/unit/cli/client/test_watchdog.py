@@ -150,3 +150,79 @@ def test_a_missing_route_is_not_blamed_on_the_daemon(monkeypatch):
     monkeypatch.setattr(socket, "create_connection", connect)
     with pytest.raises(NoResponse, match=r"\(No route to host\): check the address"):
         Client("tcp://127.0.0.1:2376").get("/info")
+
+
+@pytest.fixture
+def pass_silence(monkeypatch):
+    """Return a function that lets seconds pass for a watchdog. No ping is answered."""
+    ticks, idle = threading.Semaphore(0), threading.Semaphore(0)
+    run = watchdog.Watchdog._run
+    threads = []
+
+    def run_and_report(self):
+        threads.append(threading.current_thread())
+        run(self)
+        idle.release(10_000)
+
+    def wait_for_tick():
+        if threading.current_thread() in threads:
+            idle.release()
+            ticks.acquire()
+        else:  # the watchdog of an earlier test
+            threading.Event().wait(0.002)
+
+    def pass_silence(seconds):
+        count = int(seconds / watchdog.TICK_S)
+        ticks.release(count)
+        assert all(idle.acquire(timeout=60) for _ in range(count))
+
+    monkeypatch.setattr(watchdog, "SILENCE_S", 60)
+    monkeypatch.setattr(watchdog, "_wait_for_tick", wait_for_tick)
+    monkeypatch.setattr(watchdog.Watchdog, "_run", run_and_report)
+    monkeypatch.setattr(watchdog.Watchdog, "_start_unless_running", lambda *_: None)
+    yield pass_silence
+    ticks.release(10_000)
+
+
+def test_an_upload_that_crowds_out_the_pings_goes_on(pass_silence):
+    with socket.create_server(("127.0.0.1", 0)) as listener, contextlib.ExitStack() as opened:
+
+        def body():
+            peer = opened.enter_context(listener.accept()[0])
+            for _ in range(5):
+                yield bytes(8192)
+                peer.recv(65536)
+                pass_silence(30)
+            peer.sendall(b"HTTP/1.1 204 No Content\r\n\r\n")
+
+        client = Client(f"tcp://127.0.0.1:{listener.getsockname()[1]}")
+        with client.open("POST", "/build", body=body(), patient=True) as response:
+            assert response.status == 204
+
+
+@pytest.mark.parametrize("is_typed", [False, True])
+def test_piped_input_is_a_sign_of_life_but_typing_is_not(pass_silence, is_typed):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        connection = Client(f"tcp://127.0.0.1:{listener.getsockname()[1]}").connection()
+        with connection.connect() as raw:
+            for _ in range(2):
+                raw.send(b"\x03" if is_typed else bytes(8192))
+                pass_silence(40)
+            assert connection.is_open is not is_typed
+
+
+@pytest.mark.parametrize("scheme", ["unix://", "ssh://node"])
+def test_a_build_and_an_exec_outlast_an_overload(daemons, programs, pass_silence, scheme):
+    client = Client(daemons[0].host.replace("unix://", scheme))
+    raw, output = client.hijack("/stream", {})
+    with raw, client.open("POST", "/stream", patient=True) as build:
+        pass_silence(300)
+        daemons[0].finish.set()
+        assert output + raw.recv(9) == build.read() == b"first\nlast\n"
+
+
+def test_a_build_does_not_wait_for_good(daemons, pass_silence):
+    with Client(daemons[0].host).open("POST", "/stream") as build:
+        pass_silence(660)
+        with pytest.raises(MalformedResponse, match="does not answer"):
+            build.read()
