@@ -6,10 +6,11 @@ from typing import Any
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError
+from cli.client.errors import OutcomeUnknown
 from cli.flags.flag_types import Duration, read_pem
 from cli.flags.swarm_settings import parse_external_ca
 from cli.output.command_helpers import pass_client
+from cli.waiting.manager_retry import INTERRUPTIONS, is_interruption, read_from_leader
 
 POLL_S = 0.5
 
@@ -86,14 +87,15 @@ def _wait(client: Client, *, quiet: bool) -> None:
     shown = ""
     while True:
         try:
-            cluster, nodes = client.get("/swarm"), client.get("/nodes")
-        except ApiError as error:
-            # 503: the cluster cannot answer now, for example while the managers elect a leader
-            if error.status != 503:
+            text, done = read_from_leader(
+                client, lambda: rotation_progress(client.get("/swarm"), client.get("/nodes"))
+            )
+        except INTERRUPTIONS as error:
+            if not is_interruption(error):
                 raise
-            time.sleep(POLL_S)
-            continue
-        text, done = rotation_progress(cluster, nodes)
+            raise OutcomeUnknown(
+                f"{error}\nThe rotation continues, but its result is not known"
+            ) from error
         if text != shown and not quiet:
             click.echo(text)
         if done:
