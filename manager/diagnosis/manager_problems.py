@@ -53,8 +53,9 @@ def manager_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
             ),
             remedy=free
             + (_AFTER_ADDRESS_CHANGE if moved else "")
-            + "start the other managers. If they are permanently lost, see what one of the "
-            "remaining managers has: "
+            + "start the other managers. If they run, check the network and firewalls between them "
+            "and this one: they may have a leader that it cannot reach. If they are permanently "
+            "lost, see what one of the remaining managers has: "
             + command("swarm", "init", "--force-new-cluster", "--dry-run"),
         )
         return

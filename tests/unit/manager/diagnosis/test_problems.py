@@ -228,6 +228,7 @@ async def test_a_cluster_without_a_leader_has_a_problem():
     ]
     [problem] = await of_managers(managers, [])
     assert (problem.severity, problem.reasons) == ("error", ("a leader needs 2 of the 3 managers",))
+    assert "check the network" in str(problem.remedy).partition("--force-new-cluster")[0]
     node = build.node("m2")
     described = replace(node.description, warnings=("a disk is full, that of /",))
     [problem] = await of_managers(
