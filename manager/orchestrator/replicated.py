@@ -9,6 +9,7 @@ import itertools
 from collections import Counter
 from collections.abc import Callable
 
+from common.model.node import Node
 from common.model.service import Service
 from common.model.task import TaskState
 from manager.orchestrator import restart
@@ -22,6 +23,7 @@ from manager.orchestrator.reconcile_state import (
 )
 from manager.orchestrator.slot_tracker import refill_slots
 from manager.scheduler.spread import spread_descriptors
+from manager.scheduler.unreached_nodes import uses_overlay
 from manager.specs import defaults, extensions, local_volumes
 from manager.specs.constraint import node_label
 from manager.specs.local_volumes import ANYWHERE, PER_NODE, VolumeScope, task_volumes
@@ -69,7 +71,7 @@ def plan_replicas(context: ServiceContext, task_plan: TaskPlan) -> None:
             replicas - len(first),
             lambda node: tuple(node_label(key, context.node(node)) for key in keys),
             pack=extensions.parse_stored(context.service.spec).pack,
-            is_down=lambda node: node_is_down(context.node(node)),
+            is_down=lambda node: _is_out_of_reach(context.node(node), present[0]),
         )
     for slot in more:
         for task in slot.tasks:
@@ -94,6 +96,12 @@ def plan_replicas(context: ServiceContext, task_plan: TaskPlan) -> None:
     unused = (number for number in itertools.count(1) if number not in taken)
     for key in itertools.islice(itertools.chain((slot.key for slot in lost), unused), missing):
         fill_slot(context, task_plan, key, slots.get(key))
+
+
+def _is_out_of_reach(node: Node | None, slot: Slot) -> bool:
+    """Whether requests would not get to a task like that of `slot` on `node`."""
+    is_unreached = node is not None and node.is_unreached
+    return node_is_down(node) or (is_unreached and uses_overlay(slot.latest_task))
 
 
 def _has_home(service: Service) -> bool:

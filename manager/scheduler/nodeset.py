@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from common import generic_resources
+from common.model.base import ZERO_TIME
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.task import Task, TaskState
@@ -84,7 +85,8 @@ class NodeSet:
         # the leader yet.
         self._unknown: dict[str, dt.datetime] = {}
         self.unreached: set[str] = set()  # ids of the ready nodes with `Node.is_unreached`
-        self._untried: dict[str, dt.datetime] = {}  # those whose probes have not failed, and since
+        self._untried: set[str] = set()  # those whose probes have not failed
+        self._untried_since = ZERO_TIME  # when `_untried` was last empty
         self.changes = 0  # total number of changes of nodes so far
         # Ids of the nodes that have changed, the newest last
         self._log = deque[str](maxlen=LOG_MAX)
@@ -167,9 +169,11 @@ class NodeSet:
         else:
             self.unreached.discard(node.id)
         if node.id in self.unreached and node.checks and not node.checks.lost:
-            self._untried.setdefault(node.id, node.updated_at)
+            if not self._untried:
+                self._untried_since = node.updated_at
+            self._untried.add(node.id)
         else:
-            self._untried.pop(node.id, None)
+            self._untried.discard(node.id)
         info.set_capacity(resource_amount(node.description.resources))
         self._touch(node.id)
 
@@ -219,7 +223,7 @@ class NodeSet:
             info.node = None
             self.sizes.forget(node_id)
             self._unknown.pop(node_id, None)
-            self._untried.pop(node_id, None)
+            self._untried.discard(node_id)
             self.unreached.discard(node_id)
             self._touch(node_id)
             self._tidy(info)
@@ -241,11 +245,11 @@ class NodeSet:
         the leader waits until half of the nodes are connected. It waits only for a short time,
         because some nodes may have failed together with the previous leader.
 
-        In the same way, it waits for the first probe of a node that has just become ready.
+        In the same way, it waits for the first probe of a node that has just become ready. Joins
+        that overlap share one wait, or a series of them would hold up all tasks.
         """
-        for since in self._untried.values():
-            if since <= now < since + RETURN_MAX:
-                return since + RETURN_MAX
+        if self._untried and self._untried_since <= now < self._untried_since + RETURN_MAX:
+            return self._untried_since + RETURN_MAX
         if not self._unknown:
             return None
         self._sort_ready()

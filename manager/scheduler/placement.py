@@ -33,7 +33,7 @@ from manager.scheduler.spread import (
     spread_descriptors,
 )
 from manager.scheduler.task_resources import ResourceAmount
-from manager.scheduler.unreached_nodes import uses_overlay, without_unreached
+from manager.scheduler.unreached_nodes import has_outgoing_task, uses_overlay
 from manager.store.view import View
 
 # For a task that must be near a service: if at most this many nodes are near the service, only
@@ -84,11 +84,49 @@ def place_tasks(
             more, reason = place_tasks(nodes, tasks[1:], now, choices, among=among, room=room)
             placed |= more
         return placed, reason
-    if nodes.unreached and uses_overlay(first):
-        # A lack of room does not count: an update would move the only replica out of reach.
-        asked = filters_for_task(first, nodes.required_resources(first), nodes, must)
-        lasting = [each for each in asked if each.need not in _HELD_BY_TASKS]
-        among = without_unreached(nodes.all() if among is None else among, lasting)
+    place = functools.partial(
+        _place_among, nodes, must=must, should=should, now=now, choices=choices, room=room
+    )
+    if not (nodes.unreached and uses_overlay(first)):
+        return place(tasks, among)
+    infos = nodes.all() if among is None else among
+    reached = [info for info in infos if info.id not in nodes.unreached]
+    placed, reason = place(tasks, reached)
+    if len(placed) == len(tasks) or _follows_old_task(nodes, first, must, reached):
+        return placed, reason
+    more, reason = place(tasks[len(placed) :], among)
+    return placed | more, reason
+
+
+def _follows_old_task(
+    nodes: NodeSet, task: Task, rules: Sequence[AffinityRule], reached: list[NodeInfo]
+) -> bool:
+    """Whether `task` should wait for the room of an old task on one of the `reached` nodes.
+
+    Otherwise, an update would move the only replica out of reach.
+    """
+    others = (rule for rule in rules if rule.service_id != task.service_id)
+    asked = filters_for_task(task, nodes.required_resources(task), nodes, others)
+    lasting = [each for each in asked if each.need not in _HELD_BY_TASKS]
+    return any(
+        has_outgoing_task(info, task.service_id) and passes_filters(lasting, info)
+        for info in reached
+    )
+
+
+def _place_among(
+    nodes: NodeSet,
+    tasks: Sequence[Task],
+    among: list[NodeInfo] | None,
+    *,
+    must: tuple[AffinityRule, ...],
+    should: tuple[AffinityRule, ...],
+    now: dt.datetime,
+    choices: NodeOrderCache | None,
+    room: RoomNeed,
+) -> tuple[dict[str, str], Cause]:
+    """Place `tasks` in order, with as many of the preferred rules as possible."""
+    first = tasks[0]
     # If the task has volumes, `tasks` contains no other task.
     if homes := [i for i in _homes(nodes, first, now) if among is None or i in among]:
         placed = _Group(
@@ -111,7 +149,7 @@ def place_tasks(
         first=first,
         now=now,
         choices=choices,
-        pack=placing.pack,
+        pack=nodes.placement_rules(first.service_id).pack,
         room=room,
         among=among,
     )

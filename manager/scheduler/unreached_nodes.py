@@ -3,10 +3,7 @@
 This is no filter, because a task that can run nowhere else may work there without the other nodes.
 """
 
-from collections.abc import Sequence
-
 from common.model.task import Task
-from manager.scheduler.filters import NodeFilter, passes_filters
 from manager.scheduler.nodeinfo import NodeInfo
 
 
@@ -17,7 +14,7 @@ def uses_overlay(task: Task) -> bool:
     )
 
 
-def without_unreached(infos: list[NodeInfo], filters: Sequence[NodeFilter]) -> list[NodeInfo]:
-    """Return `infos` without the unreached nodes, unless only these pass `filters`."""
-    reached = [info for info in infos if info.node is not None and not info.node.is_unreached]
-    return reached if any(passes_filters(filters, info) for info in reached) else infos
+def has_outgoing_task(info: NodeInfo, service_id: str) -> bool:
+    """Whether a task of the service on this node is stopping, or is being replaced."""
+    present = sum(need.service_id == service_id for need in info.tasks.values())
+    return present > info.active_of.get(service_id, 0)

@@ -15,6 +15,16 @@ def hosts(processes, service):
     return sorted(process.machine.name for process in processes if process.service == service)
 
 
+def slow_down_probes(monkeypatch, probe_s):
+    check_paths = SimulatedNetworks.check_paths
+
+    async def slow_check(self, check):
+        await asyncio.sleep(probe_s if check.peers else 0)
+        return await check_paths(self, check)
+
+    monkeypatch.setattr(SimulatedNetworks, "check_paths", slow_check)
+
+
 async def words_of(cluster, line):
     return " ".join((await cluster.attempt(line)).output.split())
 
@@ -44,7 +54,8 @@ async def test_unreached_nodes_get_no_visitors_until_a_probe_passes():
         assert hosts(cluster.running(), "all") == ["m1", "w1", "w2"]
         assert hosts(serving(cluster), "all") == ["m1"]
         assert hosts(serving(cluster), "pinned") == ["w1"]
-        await cluster.shoal("service scale --detach one=2")
+        await cluster.shoal("service create --name big --network app --reserve-memory 5G web:1")
+        await cluster.shoal("service update --detach --reserve-memory 5G one")
         await asyncio.sleep(20)
         why = await words_of(cluster, "why one")
         assert "avoid the new node w1" in why
@@ -52,18 +63,73 @@ async def test_unreached_nodes_get_no_visitors_until_a_probe_passes():
 
         cluster["w1"].overlay_segment = ""
         await cluster.until(lambda: hosts(serving(cluster), "all") == ["m1", "w1"], 5)
-        await cluster.until(lambda: hosts(serving(cluster), "one") == ["m1", "w1"], 5)
+        await cluster.until(lambda: hosts(serving(cluster), "one") == ["w1"], 30)
+
+
+async def join_unreached(cluster):
+    (await cluster.add_machine("w1")).overlay_segment = "home"
+    await cluster.join("w1")
+    await cluster.shoal("network create -d overlay app")
+
+
+@pytest.mark.parametrize(
+    "one_per_node",
+    [
+        "-p mode=host,published=80,target=80",
+        pytest.param("--apart web", marks=pytest.mark.release_check),
+        pytest.param("--replicas-max-per-node 1", marks=pytest.mark.release_check),
+    ],
+)
+async def test_an_unreached_node_takes_only_what_has_no_other_room(one_per_node):
+    async with simulated_cluster() as cluster:
+        await join_unreached(cluster)
+        for line, expected in (
+            (f"create --name web --network app {one_per_node} web:1", ["m1"]),
+            ("update --force web", ["m1"]),
+            ("scale web=2", ["m1", "w1"]),
+            ("update --force web", ["m1", "w1"]),
+            ("update --force --update-parallelism 0 web", ["m1", "w1"]),
+            ("scale web=1", ["m1"]),
+        ):
+            await cluster.shoal(f"service {line}")
+            await cluster.settle()
+            assert hosts(cluster.running(), "web") == expected, line
+            assert hosts(serving(cluster), "web") == ["m1"], line
+
+
+async def test_scaling_down_keeps_the_replica_that_visitors_reach():
+    async with simulated_cluster() as cluster:
+        await join_unreached(cluster)
+        await cluster.shoal("node update --availability pause m1")
+        await cluster.shoal("service create --name web -p 80:80 web:1")
+        await cluster.shoal("node update --availability active m1")
+        await cluster.shoal("service scale web=2")
+        await cluster.shoal("service scale web=1")
+        await cluster.settle()
+        assert hosts(cluster.running(), "web") == ["m1"]
+
+
+@pytest.mark.release_check
+async def test_a_series_of_joins_does_not_hold_up_the_scheduler(monkeypatch):
+    async def join_one_each_second():
+        for name in names:
+            await cluster.join(name)
+            await asyncio.sleep(1)
+
+    slow_down_probes(monkeypatch, 1.8)
+    async with simulated_cluster() as cluster, asyncio.TaskGroup() as group:
+        # The commands share one terminal, so these joins must not wait for their probes.
+        monkeypatch.setattr("node.membership.overlay_check.PATH", "/unknown")
+        names = [(await cluster.add_machine(f"w{number}")).name for number in range(7)]
+        group.create_task(join_one_each_second())
+        await cluster.until(lambda: any(node.is_unreached for node in cluster.view().all(Node)))
+        await cluster.shoal("service create --detach --name web web:1")
+        await cluster.until(lambda: cluster.running("web"), 4)
 
 
 @pytest.mark.parametrize(("probe_s", "join_waits"), [(3, True), (0.5, False)])
 async def test_a_service_right_after_a_join_is_spread(monkeypatch, probe_s, join_waits):
-    check_paths = SimulatedNetworks.check_paths
-
-    async def slow_check(self, check):
-        await asyncio.sleep(probe_s if check.peers else 0)
-        return await check_paths(self, check)
-
-    monkeypatch.setattr(SimulatedNetworks, "check_paths", slow_check)
+    slow_down_probes(monkeypatch, probe_s)
     async with simulated_cluster() as cluster:
         if not join_waits:  # the manager does not know this path
             monkeypatch.setattr("node.membership.overlay_check.PATH", "/unknown")
