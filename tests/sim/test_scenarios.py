@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.scenarios.outcome import with_results
 from tests.support.scenarios.player import play
-from tests.support.scenarios.text_format import read, to_text
+from tests.support.scenarios.text_format import ScenarioError, parse, read, to_text
 
 FILES = sorted(Path(__file__).with_name("scenarios").glob("*.txt"))
 
@@ -33,3 +33,9 @@ async def test_scenario(path, pytestconfig):
         )
         advice = "If this change is intended, record it with --rewrite."
         pytest.fail("\n".join([*difference, "", advice]), pytrace=False)
+
+
+async def test_a_watch_of_a_misspelt_service_is_refused():
+    steps = "watch web /a\nshoal service create --name web web:1\nwatch wbe /a"
+    with pytest.raises(ScenarioError, match="scenario:4: no service named 'wbe'"):
+        await play(parse(f"machines m1\n{steps}"))

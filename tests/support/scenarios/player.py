@@ -28,7 +28,16 @@ async def play(scenario: Scenario, transcript: list[str] | None = None) -> list[
     async with simulated_cluster(scenario.managers, scenario.workers, **settings) as cluster:
         images.fill(cluster.registry)
         player = _Player(cluster, [] if transcript is None else transcript)
-        return [await player.play_step(step) for step in scenario.steps]
+        outcomes = [await player.play_step(step) for step in scenario.steps]
+        _check_watches(scenario, {process.service for process in cluster.started})
+        return outcomes
+
+
+def _check_watches(scenario: Scenario, services: set[str]) -> None:
+    """Refuse a misspelt service, whose `watch` would record nothing and always pass."""
+    for action in (action for step in scenario.steps for action in step.actions):
+        if action.verb == "watch" and (name := action.arguments()[0]) not in services:
+            raise action.error(f"no service named {name!r} has run")
 
 
 def _adds_managers(scenario: Scenario) -> bool:

@@ -21,7 +21,7 @@ _GRAMMAR = {
     "join": ("MACHINE", rf"({_MACHINE})"),
     "file": ("NAME", rf"({_PROJECT_FILE})"),
     "edit": ("NAME: OLD -> NEW", rf"({_PROJECT_FILE}): (.+) -> (.+)"),
-    "push": ("IMAGE as TAG", rf"({'|'.join(map(re.escape, IMAGES))}) as ([a-z]+:[\w.]+)"),
+    "push": ("IMAGE as TAG", r"(\S+) as ([a-z]+:[\w.]+)"),
     "write": ("TASK /PATH: TEXT", r"(\S+) (?!\S*\.\.)(/\S+): (.+)"),
     "watch": ("SERVICE /PATH", r"(\S+) (?!\S*\.\.)(/\S+)"),
     "crash": ("TASK", r"(\S+)"),
@@ -52,6 +52,8 @@ class Action:
         match = re.fullmatch(f"{self.verb} {pattern}", self.text)
         if match is None:
             raise self.error(f"expected `{self.verb} {usage}`")
+        if self.verb == "push" and match[1] not in IMAGES:
+            raise self.error(f"unknown image {match[1]!r}; there are: {', '.join(IMAGES)}")
         if self.verb in ("shoal", "on"):
             try:
                 shlex.split(self.text)
@@ -141,6 +143,10 @@ def _add_to_body(steps: list[Step], line: str, comments: list[str], place: str) 
         raise ScenarioError(f"{place}: an indented line has to follow its step")
     if not line.startswith(INDENT):
         raise ScenarioError(f"{place}: indent by four spaces")
+    word = line.split()[0]
+    if not steps[-1].is_file and (word in _GRAMMAR or word.startswith(("+", "#"))):
+        # It would count as a result, so --rewrite would delete it.
+        raise ScenarioError(f"{place}: do not indent an action or a comment")
     steps[-1].body += [*comments, line.removeprefix(INDENT)]
 
 

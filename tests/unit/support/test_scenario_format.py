@@ -24,7 +24,8 @@ ACTIONS = (
     "power-off m1",
     "wait 5s",
 )
-BODY_LINES = ("exit      0", "  nested: yaml", "# no comment", "+5s no action", "\ttab", "a\u2028b")
+BODY_LINES = ("exit      0", "  nested: yaml", "\ttab", "a\u2028b")
+FILE_LINES = (*BODY_LINES, "# no comment", "+5s no action", "shoal ps")
 
 
 def random_comments(rng):
@@ -36,7 +37,7 @@ def random_step(rng):
     if rng.random() < 0.7:
         delays_s = [0, *rng.choices(range(100), k=rng.randrange(3))]
         actions = [Action(rng.choice(ACTIONS), delay_s) for delay_s in delays_s]
-    body = rng.choices(BODY_LINES, k=rng.randrange(4))
+    body = rng.choices(FILE_LINES if actions[0].verb == "file" else BODY_LINES, k=rng.randrange(4))
     if body and rng.random() < 0.5:
         body.insert(rng.randrange(len(body)), "")
     return Step(actions, body, random_comments(rng))
@@ -70,6 +71,10 @@ def test_a_written_scenario_is_read_back_also_with_crlf_and_a_byte_order_mark():
         (b"machines m1\nshoal ps 'web", "2: no closing quotation"),
         (b"machines m1\n    exit 0", "2: an indented line has to follow"),
         (b"machines m1\nshoal ps\n  exit 0", "3: indent by four"),
+        (b"machines m1\nshoal ps\n    freeze m1", "3: do not indent"),
+        (b"machines m1\nshoal ps\n    +1s freeze m1", "3: do not indent"),
+        (b"machines m1\nshoal ps\n    # Known fault", "3: do not indent"),
+        (b"machines m1\npush web:9 as web:latest", "2: unknown image 'web:9'"),
         (b"machines m1\nshoal ps\n+soon thaw m1", "3: expected `+SECONDSs ACTION`"),
         (b"machines m1\nshoal ps\n    exit 0\n+1s thaw m1", "4: a delayed action has to follow"),
         (b"machines m1\nshoal ps\n+1s file .env", "3: a file is a step of its own"),
