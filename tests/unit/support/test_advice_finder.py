@@ -31,6 +31,9 @@ _ON_A_LAB = "integration/monitoring/test_remedies.py::test_"
 _MOVES = "integration/volumes/test_volume_move.py::test_"
 # A test -> the kinds of advice whose commands it runs
 TESTS = {
+    "sim/cluster/test_new_nodes.py::test_the_advice_for_renumbered_managers_ends_the_outage": (
+        "swarm init --force-new-cluster",
+    ),
     f"{_DIAGNOSIS}test_remedies.py::test_each_way_out_ends_the_problem": (
         "network create --driver",
         "node activate",
