@@ -29,8 +29,9 @@ $(VENV)/.ready: pyproject.toml package/constraints-dev.txt
 	@echo "Making a virtual environment in $(VENV) with $$($(PYTHON) --version)"
 	@$(PYTHON) -m venv $(VENV)
 	@echo "Installing Shoal and what its tests need there; this takes a minute or two"
-	@$(BIN)/pip install -qq --disable-pip-version-check --constraint package/constraints-dev.txt --editable '.[dev]'
-	@$(BIN)/python -m compileall -qq cli common lab manager node worker # or the first daemons all do it at once
+	@$(BIN)/pip install -qq --disable-pip-version-check --no-compile --constraint package/constraints-dev.txt --editable '.[dev]'
+	@$(BIN)/python -m compileall -qq -j0 $(VENV)/lib || true # on all cores; like pip, ignore files for other Pythons
+	@$(BIN)/python -m compileall -qq -j0 cli common lab manager node worker # or the first daemons all do it at once
 	@echo "Done: $(BIN)/shoal and $(BIN)/shoald are ready"
 	@touch $@
 
