@@ -8,7 +8,8 @@ from common.model.node import Availability, Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import Placement, ResourceRequirements, Resources, Task, TaskState
 from manager.orchestrator.reconcile_state import TaskPlan, node_is_down, node_is_drained
-from manager.specs import constraint, defaults, local_volumes
+from manager.scheduler.affinity import node_zone
+from manager.specs import constraint, defaults, extensions, local_volumes
 from manager.specs.outdated_tasks import constraints
 from manager.store.view import View
 from manager.volume_rules import homes, sharing
@@ -33,12 +34,19 @@ def remaining_capacity(view: View, service: Service) -> Callable[[int], int]:
 
     @functools.cache
     def total() -> int:
-        return sum(
-            max_tasks_on_node(node, service.spec)
+        spec = service.spec
+        nodes = [
+            node
             for node in view.all(Node)
             if not node_is_down(node) and node.spec.availability is Availability.ACTIVE
-            if constraint.are_satisfied(constraints(service.spec.task_template), node)
+            if constraint.are_satisfied(constraints(spec.task_template), node)
+        ]
+        zone_counts = (
+            len({node_zone(rule.label, node) for node in nodes})
+            for rule in extensions.parse_stored(spec).apart
+            if spec.name.lower() in extensions.candidate_service_names(spec, rule.name)
         )
+        return min([sum(max_tasks_on_node(node, spec) for node in nodes), *zone_counts])
 
     def for_slot(slot: int) -> int:
         is_pinned = sharing.is_pinned_to_home(view, service)

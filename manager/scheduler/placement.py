@@ -3,12 +3,14 @@
 import datetime as dt
 import functools
 import sys
+from collections import Counter
 from collections.abc import Sequence
 from typing import Protocol
 
 from msgspec.structs import replace
 
-from common.model.task import Task
+from common.model.extension_labels import LOSS_GRACE
+from common.model.task import Task, TaskState
 from common.reason_codes import NO_CAUSE, Cause, Reason
 from manager.queries.cluster_volumes import cluster_mounts
 from manager.scheduler.affinity import AffinityRule
@@ -23,7 +25,12 @@ from manager.scheduler.node_order_cache import NodeOrderCache, OrderKey, SortedN
 from manager.scheduler.node_room import NO_NEED, SHORTAGE_MAX, RoomNeed
 from manager.scheduler.nodeinfo import NodeInfo, SpecKey, service_version_key
 from manager.scheduler.nodeset import NodeSet
-from manager.scheduler.room_need import estimate_room, memory_of_pulling_tasks, serving_predecessor
+from manager.scheduler.room_need import (
+    estimate_room,
+    memory_of_pulling_tasks,
+    predecessor,
+    serving_predecessor,
+)
 from manager.scheduler.spread import (
     BestNodeQueue,
     Fits,
@@ -96,6 +103,32 @@ def place_tasks(
         return placed, reason
     more, reason = place(tasks[len(placed) :], among)
     return placed | more, reason
+
+
+def without_swaps(
+    view: View, nodes: NodeSet, tasks: Sequence[Task], placed: dict[str, str]
+) -> dict[str, str]:
+    """Hand out the nodes in `placed` again, so that successors stay with their old tasks.
+
+    If two replicas swapped nodes, the loss of either node would hold both for the loss grace.
+    """
+    if len(placed) < 2 or LOSS_GRACE not in tasks[0].service_annotations.labels:
+        return placed
+    free, staying = Counter(placed.values()), {}
+    for task in tasks:
+        if task.id in placed and task.desired_state is TaskState.READY:
+            old = predecessor(view, task)
+            if old is not None and not old.leaving and free[old.node_id]:
+                free[old.node_id] -= 1
+                staying[task.id] = old.node_id
+    if not staying:
+        return placed
+    others = free.elements()
+    paired = {task_id: staying.get(task_id) or next(others) for task_id in placed}
+    for task_id, node_id in paired.items():
+        nodes.remove_task(task_id)
+        nodes.add_task(task_id, node_id, nodes.required_resources(tasks[0]))
+    return paired
 
 
 def _follows_old_task(

@@ -38,6 +38,7 @@ from manager.scheduler.placement import (
     is_replacement_unplaceable,
     place_tasks,
     room_for_task,
+    without_swaps,
 )
 from manager.scheduler.resource_reports import ResourceReports
 from manager.scheduler.room_need import (
@@ -411,10 +412,12 @@ class Scheduler:
             for old in view.find(Task, slot=(task.service_id, task.slot))
             if old.node_id and old.desired_state <= TaskState.RUNNING and not old.leaving
         }
-        if not successors:
-            return self._place_by_room(view, tasks, now, choices)
-        with self._nodes.ignore_replaced_tasks(tasks[0].service_id, successors):
-            return self._place_by_room(view, tasks, now, choices)
+        if successors:
+            with self._nodes.ignore_replaced_tasks(tasks[0].service_id, successors):
+                placed, reason = self._place_by_room(view, tasks, now, choices)
+        else:
+            placed, reason = self._place_by_room(view, tasks, now, choices)
+        return without_swaps(view, self._nodes, tasks, placed), reason
 
     def _place_by_room(
         self, view: View, tasks: list[Task], now: dt.datetime, choices: NodeOrderCache | None

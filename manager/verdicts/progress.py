@@ -482,7 +482,8 @@ def _missing_files(view: View, service: Service, tasks: Sequence[Task]) -> str:
 def _excused(view: View, service: Service, tasks: Sequence[Task]) -> int:
     """Count the replicas that do not run only because a node is away."""
     nodes = unavailable_nodes.eligible_if_available(view, service.spec)
-    if not nodes:
+    held = unavailable_nodes.held_by_loss_grace(view, service)
+    if not (nodes or held):
         return 0
     down = {node.id for node in nodes if node_is_down(node)}
     slots = {
@@ -490,10 +491,12 @@ def _excused(view: View, service: Service, tasks: Sequence[Task]) -> int:
         for task in filter(should_run, tasks)
         if task.node_id in down or (task.status.state is TaskState.PENDING and task.status.err)
         if task.status.reason is not Reason.VOLUME_MOVING
-    } | unavailable_nodes.held_by_loss_grace(view, service).keys()
-    return min(
-        len(slots), sum(unavailable_nodes.max_tasks_on_node(node, service.spec) for node in nodes)
-    )
+    } | held.keys()
+    room = sum(unavailable_nodes.max_tasks_on_node(node, service.spec) for node in nodes)
+    # A loss grace also holds a replica whose new spec rules out its node, and fits on the others.
+    capacity = unavailable_nodes.remaining_capacity(view, service)
+    movable = sum(capacity(slot) >= defaults.replicas(service.spec) for slot in held)
+    return max(min(len(slots), room), movable)
 
 
 def _loss_grace_hint(view: View, service: Service, running: int) -> str:

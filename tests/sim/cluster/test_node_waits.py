@@ -215,7 +215,11 @@ async def test_without_a_replica_to_spare_an_update_waits_and_says_how_to_go_on(
 
 @pytest.mark.parametrize(
     ("options", "exit_code"),
-    [("--replicas-max-per-node 1", 0), ("--mount src=data{{.Task.Slot}},dst=/data", 3)],
+    [
+        ("--replicas-max-per-node 1", 0),
+        ("--apart web", 0),
+        ("--mount src=data{{.Task.Slot}},dst=/data", 3),
+    ],
 )
 async def test_the_last_replica_does_not_wait_for_one_that_fits_nowhere(options, exit_code):
     async with simulated_cluster(workers=1) as cluster:
@@ -275,12 +279,42 @@ async def test_a_stack_rollback_replaces_the_last_replica_during_a_loss_grace():
 async def test_an_update_names_a_node_that_dies_with_a_successor():
     async with simulated_cluster(workers=1) as cluster:
         cluster.registry.push("web:1", Program(stop_s=8))
-        await create_on(cluster, "w1", "--loss-grace 1h --replicas-max-per-node 1")
-        await cluster.shoal("service scale web=2")
-        await cluster.shoal("service update --detach --update-parallelism 0 --image web:2 web")
+        await create_on(cluster, "m1", "--loss-grace 1h")
+        await cluster.shoal("node update --availability pause m1")
+        await cluster.shoal("service update --detach --image web:2 web")
         await asyncio.sleep(1)
+        await cluster.shoal("node activate m1")
         cluster["w1"].power_off()
         await asyncio.sleep(15)
         assert "shoal node drain w1" in (await cluster.attempt("why web")).output
         await cluster.shoal("node drain w1")
         await cluster.until(lambda: images(cluster) == ["web:2"], 5)
+
+
+@pytest.mark.parametrize(
+    "options",
+    ["", "--replicas-max-per-node 1", pytest.param("--apart web", marks=pytest.mark.release_check)],
+)
+async def test_a_node_that_dies_in_an_update_of_all_replicas_holds_only_its_own(options):
+    async with simulated_cluster(workers=1) as cluster:
+        cluster.registry.push("web:1", Program(stop_s=3))
+        await create_on(cluster, "w1", f"--loss-grace 1h {options}")
+        await cluster.shoal("service scale web=2")
+        await cluster.shoal("service update --detach --update-parallelism 0 --image web:2 web")
+        await asyncio.sleep(1)
+        cluster["w1"].power_off()
+        await cluster.until(lambda: images(cluster) == ["web:2"], 5)
+        await asyncio.sleep(15)
+        await cluster.shoal("service update --image web:3 web")
+        await cluster["w1"].start()
+        await cluster.until(lambda: images(cluster) == ["web:3"] * 2, 30)
+
+
+async def test_an_update_that_rules_out_the_lost_node_ends_during_the_loss_grace():
+    async with simulated_cluster(workers=2) as cluster:
+        await cluster.shoal(f"{CREATE} --replicas 3 --loss-grace 1h web:1")
+        cluster["w1"].power_off()
+        await asyncio.sleep(15)
+        async with asyncio.timeout(60):
+            result = await cluster.shoal("service update --constraint-add node.hostname!=w1 web")
+        assert "shoal node drain w1" in result.output
