@@ -15,6 +15,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.probes import half_open, http_probe
 from manager.routes import baselines
+from manager.routes.port_status import is_lost
 from manager.routes.status import RouteStatus
 from manager.store.view import View
 
@@ -36,6 +37,7 @@ def candidates(view: View, service: Service, own_id: str) -> list[RouteStatus]:
         task.node_id
         for task in view.find(Task, service_id=service.id)
         if task.status.is_up and task.desired_state is TaskState.RUNNING
+        if not is_lost(view, task)
     ]
     pages = []
     for port in ports if node_ids else ():

@@ -4,6 +4,7 @@ import datetime as dt
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple, Protocol
 
+from common.model.node import Node, NodeState
 from common.model.service import Service
 from common.model.task import Task
 from manager.store.view import View
@@ -29,6 +30,12 @@ class PortResults(Protocol):
 
     def statuses(self, view: View, service: Service) -> list[PortStatus]: ...
     async def check_now(self, node_ids: Collection[str]) -> None: ...
+
+
+def is_lost(view: View, task: Task) -> bool:
+    """Whether the node of `task` is down. During a loss grace, its state still says running."""
+    node = view.get(Node, task.node_id)
+    return node is not None and node.status.state is NodeState.DOWN
 
 
 def is_bound(port: int, listeners: Iterable[str]) -> bool:

@@ -20,7 +20,7 @@ from common.readiness_verdict import Verdict, VerdictState
 from manager.routes import baselines, port_status
 from manager.routes.listing import service_routes
 from manager.routes.monitor import RouteMonitor
-from manager.routes.port_status import PortStatus
+from manager.routes.port_status import PortStatus, is_lost
 from manager.routes.probes import loop_time
 from manager.routes.status import RouteStatus, route_statuses, sample_routes
 from manager.specs import defaults
@@ -158,7 +158,7 @@ class RouteChecks:
             ports = self.monitor.port_statuses(view, service)
             if answers or not _is_first_release(view, service):
                 ports = [port for port in ports if port.name in answers]
-            judged += [(service, port) for port in ports]
+            judged += [(service, port) for port in ports if not is_lost(view, port.task)]
         return judged
 
     def _judge_ports(
@@ -255,7 +255,7 @@ def _exposed_tasks(view: View, ids: Collection[str]) -> set[str]:
         for service in _affected(view, ids)
         if ROUTE in service.spec.labels or service.endpoint.ports
         for task in view.find(Task, service_id=service.id)
-        if task.status.is_up and task.desired_state.to_run
+        if task.status.is_up and task.desired_state.to_run and not is_lost(view, task)
     }
 
 

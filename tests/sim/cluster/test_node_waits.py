@@ -318,3 +318,26 @@ async def test_an_update_that_rules_out_the_lost_node_ends_during_the_loss_grace
         async with asyncio.timeout(60):
             result = await cluster.shoal("service update --constraint-add node.hostname!=w1 web")
         assert "shoal node drain w1" in result.output
+
+
+@pytest.mark.parametrize("mode", ["ingress", pytest.param("host", marks=pytest.mark.release_check)])
+async def test_the_port_of_a_replica_that_was_left_out_is_not_judged(mode):
+    async def release(version):
+        rules = {
+            "replicas": 3,
+            "update_config": {"order": "stop-first"},
+            "labels": {"shoal.loss_grace": "1h"},
+            "placement": {"constraints": ["node.role==worker"]},
+        }
+        ports = [{"published": 8080, "target": 80, "mode": mode}]
+        web = {"image": f"web:{version}", "ports": ports, "deploy": rules}
+        cluster.write({"compose.yaml": json.dumps({"services": {"web": web}})})
+        await cluster.shoal("stack deploy --timeout 1m shop")
+
+    async with simulated_cluster(workers=3) as cluster:
+        await release(1)
+        await asyncio.sleep(5)
+        cluster["w1"].power_off()
+        await asyncio.sleep(15)
+        await release(2)
+        assert all_images(cluster) == ["web:2"] * 2
