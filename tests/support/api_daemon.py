@@ -91,6 +91,7 @@ def manager_on(store: Any, ids: IdGenerator) -> Any:
         store=store,
         dispatcher=SimpleNamespace(
             named_task=lambda _: None,
+            silent_nodes=dict,
             execs=execs,
             runs=OneOffRuns(store, execs),
             local_volumes=asks,
