@@ -10,8 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from lab import cgroups
 from lab.api import wait_until
 from lab.machine import Machine
+from lab.size import in_cgroup
 from tests.support.paths import ROOT
 
 PROGRAM = Path("/lib/systemd/systemd")
@@ -51,9 +53,12 @@ class UserSystemd:
             f"SYSTEMD_UNIT_PATH={unit_directory}:/usr/lib/systemd/user",
             path,
         )
-        self._process = subprocess.Popen(
-            machine.enter([*self._environment, str(PROGRAM), "--user", "--log-target=console"])
-        )
+        # systemd puts its units below its own cgroup, so two labs would share that of shoald.
+        cgroup = f"{machine.cgroup_parent}-systemd"
+        for hierarchy in cgroups.hierarchies():
+            cgroups.create(hierarchy, cgroup)
+        start = machine.enter([*self._environment, str(PROGRAM), "--user", "--log-target=console"])
+        self._process = subprocess.Popen(in_cgroup(cgroup, start))
         wait_until(self._answers, "the daemon answers", 60)
 
     def _answers(self) -> bool:
