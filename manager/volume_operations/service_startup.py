@@ -5,6 +5,7 @@ import datetime as dt
 from collections.abc import AsyncGenerator, Sequence
 
 from common.clock import Clock
+from common.model.extension_labels import STACK
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.readiness_verdict import VerdictState
@@ -18,7 +19,7 @@ from manager.verdicts.failure_tracker import FailureTracker
 from manager.verdicts.progress import ProgressState
 from manager.verdicts.rollout_evaluator import ProgressByService, RolloutEvaluator, RouteChecker
 from manager.volume_operations import change_state
-from manager.volume_operations.change_types import Change
+from manager.volume_operations.change_types import Change, Move
 from manager.volume_operations.prepared_change import Progress
 from manager.volume_rules import homes
 
@@ -55,7 +56,10 @@ class StartupMonitor:
                 if not (one.spec.mode.is_job or one.pending_delete)
             }
 
-        judge = RolloutEvaluator(self._routes, FailureTracker(self._clock.now()))
+        # The stack's routes may need the service that moves next, so that move checks them.
+        is_partial = isinstance(change, Move) and _stack_waits(self._store.view(), names, change)
+        routes = None if is_partial else self._routes
+        judge = RolloutEvaluator(routes, FailureTracker(self._clock.now()))
         async with contextlib.aclosing(
             judge.stream_verdicts(self._store, self._clock, read)
         ) as looks:
@@ -91,6 +95,26 @@ def _progress(
     if lacks_node and not left and found.verdict is VerdictState.WAITING:  # another replica does
         return progress.ServiceProgress(found.text, ProgressState.UNVERIFIED, found.text)
     return found
+
+
+def _stack_waits(view: View, names: Sequence[str], move: Move) -> bool:
+    """Whether another service in the stacks of `names` is down, and waits for the old node."""
+    stacks = {one.spec.labels.get(STACK) for name in names for one in view.find(Service, name=name)}
+    return any(
+        _waits_for_node(view, other, move.source)
+        for stack in filter(None, stacks)
+        for other in view.find(Service, stack=stack)
+        if other.spec.name not in names and not other.spec.mode.is_job
+    )
+
+
+def _waits_for_node(view: View, service: Service, node_id: str) -> bool:
+    tasks = [task for task in view.find(Task, service_id=service.id) if task.desired_state.to_run]
+    return all(map(_is_starting, tasks)) and any(
+        at.node_id == node_id and placement_blocker(view, node_id, task.spec)
+        for task in tasks
+        for at in homes.locate_all(view, service, task.slot, task.spec)
+    )
 
 
 def _is_absent_member(view: View, service: Service, task: Task) -> bool:

@@ -9,6 +9,7 @@ from tests.sim.cluster.steps import deploy, output_of, placing_on
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.daemon_process import current_machine
 from tests.support.cluster.queries import only_process, runs_on
+from tests.support.cluster.registry import Program
 from worker.volumes import host_paths
 
 HEALTHY = {"test": ["CMD", "true"], "interval": "1s"}
@@ -172,3 +173,15 @@ async def test_a_service_moves_only_to_a_node_with_the_directory_that_it_reads()
             cluster["m1"].make_directory("/srv/conf")
             await cluster.shoal("node drain --move-volumes w1")
             assert places(cluster, services) == {"m1"}
+
+
+async def test_a_move_does_not_fail_for_a_page_that_needs_the_next_move():
+    services = {name: SHOP[name] for name in ("db", "api")}
+    front = {"image": "nginx:1", "ports": ["8080:80"]}
+    async with simulated_cluster(workers=1) as cluster:
+        cluster.registry.push("nginx:1", Program(upstream="api"))
+        await deploy_on_w1(cluster, services)
+        await deploy(cluster, "a", services | {"front": front}, volumes=["media", "rows", "static"])
+        await cluster.shoal("node drain --wait w1")
+        await cluster.shoal("node drain --move-volumes w1")
+        assert places(cluster, services) == {"m1"}
