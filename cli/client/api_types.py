@@ -174,6 +174,7 @@ class DeployedService(TypedDict):
     IsLive: NotRequired[bool]
     IsRolledBack: NotRequired[bool]  # from release 0.6.0 on
     HasCause: NotRequired[bool]  # the same
+    WaitsForNode: NotRequired[bool]  # from release 0.8.0 on
 
 
 class ServiceVerdict(TypedDict):

@@ -26,6 +26,7 @@ from cli.client.errors import (
     ServicesNotReady,
     ignore_not_found,
 )
+from cli.client.retry import NOTICE_S
 from cli.output import format as fmt
 from cli.output.fit_table import strip_internal_registry
 from cli.output.sanitize_terminal import print_wrapped
@@ -203,6 +204,7 @@ class _DeploymentDisplay:
         self._start_s = self._reminded_s = start_s
         self._has_announced = False
         self._has_named_routes = False
+        self._named_waits: set[str] = set()  # names of services
         self._ready_since_s: float | None = None
 
     def show(self, deployment: Deployment, now_s: float) -> None:
@@ -224,6 +226,7 @@ class _DeploymentDisplay:
             self._services.print_note("Waiting for the routes and published ports to answer")
         self._services.show(_lines(deployment, verbose=self._verbose))
         if deployment["State"] == "running":
+            self._name_node_waits(deployment, now_s)
             self._remind(deployment, now_s)
         elif self._held_updates and deployment_outcome(deployment) == "succeeded":
             self._show_results(deployment)
@@ -239,6 +242,15 @@ class _DeploymentDisplay:
             result = results.pop(name, None)
             click.echo(f"{line}: {result.text}" if result else line)
         self._services.show(results)
+
+    def _name_node_waits(self, deployment: Deployment, now_s: float) -> None:
+        """A wait for a node can take hours, so its remedy is not held back with the progress."""
+        if not self._held_updates or now_s - self._start_s < NOTICE_S:
+            return
+        for one in deployment["Services"]:
+            if one.get("WaitsForNode") and one["Name"] not in self._named_waits:
+                self._named_waits.add(one["Name"])
+                click.echo(fmt.replace_control_chars(f"{one['Name']}: {one['Status']}"), err=True)
 
     def _remind(self, deployment: Deployment, now_s: float) -> None:
         if now_s - self._reminded_s < REMINDER_S or sys.stdout.isatty():

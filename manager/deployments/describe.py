@@ -11,6 +11,7 @@ from common.model.service import Service
 from common.model.stack import StackObjectChange
 from common.model.task import Task
 from common.readiness_verdict import VerdictState
+from common.reason_codes import NODE_WAITS
 from manager.deployments import contents
 from manager.specs import revisions
 from manager.store.view import View
@@ -27,6 +28,7 @@ class DeployedServiceInfo(Model, frozen=True, kw_only=True):
     is_ready: bool
     is_live: bool
     has_cause: bool  # `status` says what the service waits for, or what has gone wrong
+    waits_for_node: bool  # its update does, because a node is silent or down
     is_rolled_back: bool  # by itself, because its update has failed
     is_held: bool
     is_changed: bool
@@ -63,12 +65,14 @@ def describe_deployment(view: View, deployment: Deployment, now: dt.datetime) ->
             found = found.with_state(ProgressState.READY)
         if deployment.state == RUNNING:
             found = with_wait(view, progress.evaluate_deploy_step(view, step, now), now)
+        update = found.service.update_status if found.service and not found.is_ready else None
         return DeployedServiceInfo(
             name=step.name,
             status=found.text,
             is_ready=found.is_ready,
             is_live=found.is_ready or found.state is ProgressState.LIVE,
             has_cause=bool(found.reason) or step.service_id == failed_service_id,
+            waits_for_node=update is not None and update.reason in NODE_WAITS,
             is_rolled_back=_is_rolled_back(view, step),
             is_held=step.is_pending,
             is_changed=step.is_changed,

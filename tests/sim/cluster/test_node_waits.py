@@ -266,6 +266,18 @@ async def test_a_deployment_and_its_dependents_go_on_during_a_loss_grace():
         assert "shoal node drain w1" in result.output
 
 
+async def test_a_deployment_in_a_pipe_says_once_which_node_it_waits_for():
+    async with simulated_cluster(workers=1) as cluster:
+        await deploy(cluster, 1, replicas=2)
+        cluster["w1"].power_off()
+        await asyncio.sleep(15)
+        async with asyncio.TaskGroup() as group:
+            deploying = group.create_task(deploy(cluster, 2, replicas=2))
+            await asyncio.sleep(6)
+            await cluster["w1"].start()
+        assert deploying.result().stderr.count("shoal node drain w1") == 1
+
+
 async def test_a_stack_rollback_replaces_the_last_replica_during_a_loss_grace():
     async with simulated_cluster(workers=1) as cluster:
         await deploy(cluster, 1, replicas=2)
