@@ -92,7 +92,6 @@ class Reader:
             wait_until(lambda: self._shell.run(visit) != "", "the proxy has the certificate", 60)
 
 
-@pytest.mark.release_check
 def test_the_tutorial_works_from_its_first_command_to_its_last(cluster, tmp_path):
     shell = LaptopShell(cluster, 1, joined=False)
     [machine] = cluster.machines
