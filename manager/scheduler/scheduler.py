@@ -499,7 +499,7 @@ class Scheduler:
         for task in tasks:
             if (node_id := placed.get(task.id)) is None:
                 self._retry_later(tx, task, reason, now)
-            elif takes or task.stack:
+            elif takes or task.stack or choose_awaited_ports(tx, task):
                 self._assign(tx, task, node_id, status)
             else:
                 self._placed.add(task.id)

@@ -62,6 +62,21 @@ async def test_a_loss_grace_holds_up_only_its_replica_until_it_is_overruled(way_
         await cluster.until(lambda: images(cluster) == ["web:2"] * 3, 3)
 
 
+async def test_a_successor_that_gets_its_node_late_still_has_to_open_its_port():
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("web:2", Program(boot_s=12))
+        await cluster.shoal("service create --name web --update-order start-first -p 80:80 web:1")
+        await asyncio.sleep(5)
+        [old] = cluster.running()
+        await cluster.shoal(
+            "service update -d --image web:2 --constraint-add node.labels.web==1 web"
+        )
+        await asyncio.sleep(1)
+        await cluster.shoal("node update --label-add web=1 m1")
+        await cluster.until(lambda: images(cluster) == ["web:2"], 30)
+        assert old.ended_s >= cluster.running()[0].started_s + 12
+
+
 async def test_a_release_that_crashes_is_replaced_while_a_node_is_down():
     async with simulated_cluster(workers=1) as cluster:
         await cluster.shoal(f"{CREATE} --replicas 2 --loss-grace 1h web:1")
