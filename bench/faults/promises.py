@@ -11,7 +11,9 @@ AVOID_S = 3.0  # until proxies avoid a dead task
 RESUME_S = 3.0  # until the tasks of a returning node serve
 RESET_S = 5.0  # from a running successor to the end of the connections to a dead task
 SLOW_S = 1.0  # a request that takes longer has waited for a lost packet
-FAILOVER_S = 40.0  # ample for two elections and a loss grace, but less than a startup grace
+# The longest allowed failover. It covers two leader elections and the default loss grace, but not
+# the minute that a leader waits for nodes after the whole cluster has restarted.
+FAILOVER_S = 40.0
 GAP_S = 5.0  # ample for a small copy and a start, and half of the worker's grace period
 
 # Outcomes, which hold on a computer of any speed

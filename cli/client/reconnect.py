@@ -31,7 +31,7 @@ def stream_with_reconnect(
         try:
             yield from stream
         except (CliError, OSError, MalformedResponse):
-            retry.record_success()  # the stream may have been open for hours without an item
+            retry.record_success()  # time on an idle stream must not count toward the timeout
             click.echo(f"Warning: {what} broke off; reconnecting", err=True)
             raise
 

@@ -90,7 +90,7 @@ class ManagerRetry:
             this_thread.can_fail_over = outer
 
     def _prepare_retry(self, error: Exception) -> bool:
-        """Pause, and change to a better manager if there is one. Return False at the time limit."""
+        """Back off and try to fail over. Return False if the same host has timed out."""
         if self._failed_s is None:
             # An image copy may have run for minutes before its error, but silence counts as a wait.
             silence_s = SILENCE_S if _is_silence(error) else 0

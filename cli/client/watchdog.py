@@ -16,7 +16,7 @@ from cli.client.retry import NOTICE_S, SILENCE_S, waiting_notice
 TICK_S = 0.5
 QUIET_S = 1.5  # from the last data to the first ping
 PING_PERIOD_S = 5.0  # from an answered ping to the next one
-FAIL_OVER_S = 5.0  # from an unanswered ping to the search for another manager
+FAIL_OVER_S = 5.0  # try another manager if a ping is unanswered for this long
 OVERLOAD_S = 600.0  # replaces SILENCE_S for work that may itself have made the machine swap
 
 

@@ -88,7 +88,7 @@ def wait_drained(
         left = ask(poll)
         most = max(most, len(left))
         is_done = not left and not successors.starting
-        # A task stops waiting only a moment after the service that it depends on runs.
+        # Poll once more, because a task starts shortly after its dependency, not with it.
         if is_done and (was_done or not successors.waiting):
             break
         was_done = is_done

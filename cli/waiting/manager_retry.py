@@ -1,4 +1,4 @@
-"""Says which errors a command waits out while it follows a change in the cluster."""
+"""Retry policies for commands that wait for a deployment, an update or a drain."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar

@@ -33,7 +33,7 @@ _RECHECK = dt.timedelta(seconds=0.25)
 
 
 class StopGuard:
-    """Decides, for one pass, which old tasks an update must not stop first.
+    """Holds back a stop-first update while a node is unavailable. Valid for one reconcile pass.
 
     With `is_rolling`, the last replica that serves waits for those whose nodes are down.
     """

@@ -43,7 +43,7 @@ def fetch_checked(client: Client, node_id: str) -> list[DrainMove]:
 
 
 def advise(moves: list[DrainMove], node: str) -> None:
-    """Say how the services that wait for the drained `node` can run again."""
+    """Print the commands that move the volumes off the drained `node`, and any obstacles."""
     possible = [move for move in moves if not move.get("Obstacle")]
     lines = [f"Warning: {_obstacle(move)}" for move in moves if move.get("Obstacle")]
     one_step = f"shoal node drain --move-volumes {shlex.quote(node)}"
