@@ -164,7 +164,7 @@ def logs(
     "-f",
     "--force",
     is_flag=True,
-    help="Ignore stacks that do not exist, and old copies of volumes on nodes that are down.",
+    help="Do not ask. Ignore missing stacks, and old copies of volumes on nodes that are down.",
 )
 @click.option("-y", "--yes", is_flag=True, help="Do not ask before removing volumes.")
 @click.argument("names", metavar="STACK...", nargs=-1, required=True)

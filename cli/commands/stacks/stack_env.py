@@ -304,12 +304,14 @@ def _changed_inputs(
             is_new = all(_is_unset(line) for _, line in _lines_of(old, name))
             paths |= files & {*old.project_files}
             if not paths & files and name not in used:
+                flags = " or ".join(f"--file {path}" for path in sorted(files))
                 if is_new and len(files) > 1:
-                    raise CliError(f"{name} is new; add --file {' or --file '.join(sorted(files))}")
-                if is_new and files:
+                    raise CliError(f"{name} is new; add {flags}")
+                if len(files) == 1:
                     paths |= files
                 else:
-                    warnings.append(f"no service uses {name} yet; add it under environment:")
+                    remedy = flags or "it under environment:"
+                    warnings.append(f"no service uses {name} yet; add {remedy}")
         new = _pin(new, name, value, {file} if file else paths | {PROJECT})
     after = load_stored_project(stack, template, new)
     warnings += [

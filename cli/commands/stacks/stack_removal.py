@@ -62,7 +62,7 @@ def remove_keeping_volumes(client: Client, stack: str) -> None:
 def remove_with_volumes(client: Client, stack: str, *, is_confirmed: bool, force: bool) -> None:
     """Remove what is left of the stack and of its own volumes. Raises ApiError."""
     before = fetch_volume_copies(client, stack=stack)
-    if not is_confirmed and consent.has_terminal():
+    if not (is_confirmed or force) and consent.has_terminal():
         _confirm([copy for copy in before if copy["Stack"] == stack], stack)
     try:
         _remove_objects(client, stack)

@@ -169,6 +169,7 @@ def test_the_variables_outlive_an_expiry_that_leaves_a_volume(team):
         (True, "", "\n", False),
         (True, "", "y\n", True),
         (True, "-y", "", True),
+        (True, "--force", "", True),
         (False, "", "", True),
     ],
 )

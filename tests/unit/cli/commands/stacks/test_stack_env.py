@@ -279,10 +279,19 @@ def test_a_mistake_changes_nothing(team, words, text):
     assert team.store.view().count(Deployment) == 1
 
 
-def test_a_set_of_an_unused_variable_adds_it_to_no_env_file(team):
+def test_a_set_of_an_unused_variable_adds_it_to_the_only_env_file(team):
     team.enter("ann", {".env": ENV_FILES[".env"] + "\nUNUSED=1"})
     team.run("stack deploy")
-    assert "no service uses UNUSED" in team.run("stack env set s UNUSED=2")
+    team.run("stack env set s UNUSED=2")
+    assert team.env == ENV | {"UNUSED": "2"}
+
+
+def test_a_set_of_an_unused_variable_does_not_choose_among_env_files(team):
+    text = COMPOSE.replace("app.env", "[app.env, more.env]")
+    team.enter("ann", {"compose.yaml": text, "more.env": "PASSED=p"})
+    team.enter("ann", {".env": ENV_FILES[".env"] + "\nUNUSED=1"})
+    team.run("stack deploy")
+    assert "add --file app.env or --file more.env" in team.run("stack env set s UNUSED=2")
     assert (team.env, team.run("stack env get s UNUSED")) == (ENV, "2\n")
     team.run("stack env set s UNUSED=3 --file app.env")
     assert team.env["UNUSED"] == "3"
