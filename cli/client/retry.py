@@ -61,6 +61,7 @@ class ManagerRetry:
         self._answered_s = time.monotonic()
         self._failed_s: float | None = None
         self._has_told = False
+        self._failed_hosts: set[str] = set()
 
     def call(self, ask: Callable[[], T]) -> T:
         """Return the first answer of `ask`. Raises its last error."""
@@ -90,7 +91,7 @@ class ManagerRetry:
             this_thread.can_fail_over = outer
 
     def _prepare_retry(self, error: Exception) -> bool:
-        """Back off and try to fail over. Return False if the same host has timed out."""
+        """Back off and try to fail over. Return False if the time is up and no new host is left."""
         if self._failed_s is None:
             # An image copy may have run for minutes before its error, but silence counts as a wait.
             silence_s = SILENCE_S if _is_silence(error) else 0
@@ -100,7 +101,8 @@ class ManagerRetry:
         time.sleep(self._pause_s)
         if not self._same_manager:
             self._client.fail_over()
-        if self._client.host != host:
+        self._failed_hosts.add(host)
+        if self._client.host not in self._failed_hosts:
             return True
         now_s = time.monotonic()
         if now_s - self._failed_s > self._limit_s:
