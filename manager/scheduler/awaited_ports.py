@@ -30,7 +30,7 @@ def _has_changed(service: Service) -> bool:
 
 
 def _only_published(service: Service, ports: tuple[int, ...]) -> tuple[int, ...]:
-    """The ingress leads to no task that waits, so a dropped port would lock its visitors out."""
+    """Visitors use only the published ports, so no other port delays the update."""
     wanted = service.spec.endpoint_spec.ports if service.spec.endpoint_spec else ()
     published = {
         (port.protocol or "tcp", port.target_port)

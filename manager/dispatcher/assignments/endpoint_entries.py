@@ -126,13 +126,15 @@ def task_entries(
     *,
     ingress: bool,
     active: bool,
+    is_ingress_fallback: bool = False,
     ports: tuple[PublishedPort, ...] = (),
     names: TaskNames = NO_NAMES,
 ) -> list[EndpointTableEntry]:
     """Return the endpoints of a task on its networks.
 
     With `ingress`, also return the task's backend for the published ports. `active` says whether
-    the task can receive requests. `ports`: see `previous_ports`.
+    the task can receive requests. An ingress fallback receives only those of published ports.
+    `ports`: see `previous_ports`.
     """
     if not has_endpoints(task):
         return []
@@ -149,7 +151,7 @@ def task_entries(
             service_id=task.service_id,
             node_id=task.node_id,
             address=task.status.node_address,
-            active=active,
+            active=active or is_ingress_fallback,
             ports=ports or UNSET,
         )
         entries.append(EndpointTableEntry(backend, ON_ALL_NODES))
@@ -204,6 +206,13 @@ def is_serving(task: Task, boot_id: str = "") -> bool:
     """
     said = not boot_id or task.status.boot_id == boot_id
     return said and task.status.is_up and not is_stopping(task)
+
+
+def awaits_port(task: Task) -> bool:
+    """Whether `task` waits for a port of its predecessor. Its other ports may be open."""
+    if not task.awaited_ports or is_stopping(task):
+        return False
+    return task.status.state is TaskState.STARTING and task.status.reason is Reason.AWAITING_PORT
 
 
 def secrets_and_configs(tasks: Iterable[Task]) -> dict[str, str]:

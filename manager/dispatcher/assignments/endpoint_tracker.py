@@ -60,7 +60,7 @@ class EndpointTracker:
             self._show_silent_containers()
 
     def refresh_silent_tasks(self) -> None:
-        """Update the endpoints on silent nodes, which depend on the services' other tasks."""
+        """Update the endpoints that depend on whether other tasks of their services serve."""
         for task in self._index.update_allowed_traffic():
             self._show_task(task)
 
@@ -209,7 +209,12 @@ class EndpointTracker:
             ports = endpoint_entries.previous_ports(task, self._index.services[task.service_id])
         names = self._names(task, active=active)
         entries = endpoint_entries.task_entries(
-            task, ingress=ingress, active=active, ports=ports, names=names
+            task,
+            ingress=ingress,
+            active=active,
+            is_ingress_fallback=task.id in self._index.ingress_fallbacks,
+            ports=ports,
+            names=names,
         )
         if self._index.traffic.get(task.id) is AllowedTraffic.NONE:
             # A proxy serves its node's visitors even without a daemon, and needs the answers.

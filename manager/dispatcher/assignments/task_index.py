@@ -29,6 +29,9 @@ class TaskIndex:
         self.traffic: dict[
             str, AllowedTraffic
         ] = {}  # for these tasks, as of the last `update_allowed_traffic`
+        self._awaiting: dict[str, dict[str, None]] = {}  # service id -> tasks that await ports
+        # Those of them that get the visitors of published ports, because no other task serves
+        self.ingress_fallbacks: set[str] = set()
         self.to_review: dict[str, None] = {}  # service ids
 
     def put(self, task: Task) -> None:
@@ -45,6 +48,8 @@ class TaskIndex:
             self.unsettled.add(task.id)
         else:
             self.unsettled.discard(task.id)
+        is_awaiting = endpoint_entries.awaits_port(task) and task.id in self.unsettled
+        self._note_awaiting(task, is_awaiting=is_awaiting)
         is_silent = self.is_node_silent(task.node_id) or self.is_node_unreached(task.node_id)
         self._note(task, is_silent=is_silent and task.status.state.on_node)
 
@@ -54,7 +59,15 @@ class TaskIndex:
         discard_from_index(self._of_service, task.service_id, task.id)
         discard_from_index(self._of_digest, _image_digest(task), task.id)
         self.unsettled.discard(task.id)
+        self._note_awaiting(task, is_awaiting=False)
         self._note(task, is_silent=False)
+
+    def _note_awaiting(self, task: Task, *, is_awaiting: bool) -> None:
+        if is_awaiting:
+            self._awaiting.setdefault(task.service_id, {})[task.id] = None
+        elif task.service_id in self._awaiting:
+            discard_from_index(self._awaiting, task.service_id, task.id)
+            self.ingress_fallbacks.discard(task.id)
 
     def _note(self, task: Task, *, is_silent: bool) -> None:
         if is_silent:
@@ -62,11 +75,11 @@ class TaskIndex:
         elif task.service_id in self._silent:
             discard_from_index(self._silent, task.service_id, task.id)
             self.traffic.pop(task.id, None)
-        if task.service_id in self._silent:
+        if task.service_id in self._silent or task.service_id in self._awaiting:
             self.to_review[task.service_id] = None
 
     def update_allowed_traffic(self) -> Iterator[Task]:
-        """Update `traffic`, once for many changes. Yield the tasks for which it has changed."""
+        """Update `traffic` and `ingress_fallbacks` after many changes. Yield the changed tasks."""
         services, self.to_review = self.to_review, {}
         for service_id in services:
             every = (self.tasks[id] for id in self._of_service.get(service_id, ()))
@@ -80,6 +93,15 @@ class TaskIndex:
                 if found is not self.traffic.get(task.id):
                     self.traffic[task.id] = found
                     yield task
+            if service_id in self._awaiting:
+                is_needed = not is_served and not any(self.serving_tasks(service_id))
+                yield from self._set_ingress_fallbacks(service_id, is_needed=is_needed)
+
+    def _set_ingress_fallbacks(self, service_id: str, *, is_needed: bool) -> Iterator[Task]:
+        for id in self._awaiting[service_id]:
+            if is_needed != (id in self.ingress_fallbacks):
+                self.ingress_fallbacks ^= {id}
+                yield self.tasks[id]
 
     def is_node_silent(self, node_id: str) -> bool:
         """Whether the node is down, but has not said that it stops its containers."""

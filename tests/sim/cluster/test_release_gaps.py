@@ -3,9 +3,13 @@
 import asyncio
 import re
 
+import pytest
+
 from tests.sim.cluster.steps import deploy, visiting
 from tests.support.cluster.cluster import simulated_cluster
+from tests.support.cluster.queries import task_states
 from tests.support.cluster.registry import Program
+from tests.support.cluster.visitors import serving
 
 
 def warnings_in(output):
@@ -78,3 +82,16 @@ async def test_an_ordinary_release_prints_at_most_six_lines():
         useful = ["built in", "converged", "job done", "answers", "Deployment 2 of app runs."]
         useful += [f"~ update service app_{name}" for name in ("web", "worker", "migrate")]
         assert [text for text in useful if text not in output] == []
+
+
+@pytest.mark.parametrize(("order", "image"), [("stop-first", "app:2"), ("start-first", "app:1")])
+async def test_a_dropped_port_delays_the_verdict_but_no_visitor(order, image):
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("app:1", Program(ports=(8080, 9090)))
+        cluster.registry.push("app:2", Program(ports=(8080,)))
+        await cluster.shoal("service create --name app -p 8080:8080 -p 9090:9090 app:1")
+        await asyncio.sleep(2)
+        await cluster.shoal(f"service update --detach --update-order {order} --image app:2 app")
+        await asyncio.sleep(3)
+        assert "starting" in task_states(cluster, "app")
+        assert [process.image for process in serving(cluster)] == [image]
