@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 
+from common.model.access_control import Access
 from common.model.base import Object
 from common.model.cluster import Cluster, DispatcherConfig
 from common.model.network import Network
@@ -29,6 +30,7 @@ BEATS_PER_S = 2000
 # What assignments depend on. Each kind comes after those to which it refers.
 _KINDS: tuple[type[Object], ...] = (
     Cluster,
+    Access,
     *(Node, Network, Secret, Config, Service, Stack, Task, ContainerAttachment, ClusterVolume),
 )
 

@@ -13,6 +13,7 @@ from functools import cache
 
 import msgspec
 
+from common.model.access_control import Access
 from common.model.base import ZERO_TIME, Object, Version
 from common.model.image import RegistryAuth
 from common.model.network import Network
@@ -116,6 +117,7 @@ class Assignments:
         index, known = self.index, self._endpoints.unindexed_objects()
         for by_id in (index.nodes, index.services, index.tasks, self._files, self._previews.stacks):
             known += by_id.values()
+        known += self._previews.roles.values()
         for object in known:
             if view.get(type(object), object.id) is None:
                 self.observe(object, removed=True)
@@ -140,6 +142,8 @@ class Assignments:
                 self._endpoints.put_network(object)
             case Stack():
                 self._put_stack(object)
+            case Access():
+                self._previews.put_role(object)
             case ContainerAttachment() if object.is_ready:
                 self._endpoints.put_container(object)
 
@@ -378,6 +382,8 @@ class Assignments:
                 self._files.pop(object.id, None)
             case Stack():
                 self._previews.remove(object)
+            case Access():
+                self._previews.roles.pop(object.id, None)
             case Network() | ContainerAttachment():
                 self._endpoints.remove(object)
 
