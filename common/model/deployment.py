@@ -31,6 +31,7 @@ class DeploymentStep(Model, frozen=True, kw_only=True):
     is_changed: bool = False
     is_one_time: bool = False  # True: a job that runs in this deployment
     was_crashing: bool = False  # it is unchanged, and was in a crash loop before
+    starts: bool = False  # it is stopped, and starts when it gets its spec
     awaits: tuple[str, ...] = ()
     applied_at: dt.datetime | None = None
     service_id: str = ""
@@ -146,6 +147,7 @@ class DeploymentRequest(DeploymentOptions, frozen=True, kw_only=True):
     no_compare: bool = False
     notes: tuple[str, ...] = ()
     overwrite_env: bool = False  # the variables replace the stored ones, whoever has stored them
+    start: tuple[str, ...] = ()  # full names of the services that start if they are stopped
     expires: str = ""  # a duration such as 7d, or "never"; "": as before
 
 

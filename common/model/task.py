@@ -420,6 +420,8 @@ class Task(Object, frozen=True, kw_only=True):
     awaited_ports: tuple[int, ...] = ()  # see common/health/listening_ports.py
     stops_first: bool = False  # its predecessor does, see manager/orchestrator/tight_updates.py
     keeps_volumes: bool = False  # see common/volumes/anonymous_volumes.py
+    was_stopped: bool = False  # by `stack stop`; see manager/orchestrator/stopped_services.py
+    resumes: bool = False  # it follows such a task, and gets all its files if it has the same node
     is_preview: bool = False  # its stack expires; set only in the copy that its node gets
 
     @property

@@ -122,7 +122,7 @@ WRITTEN: dict[type[Struct], FieldPermissions] = {
     ),
     DeploymentRequest: FieldPermissions(
         "message after request_id author stack prune rollback_on_failure notes accepted_losses"
-        " overwrite_env expires no_compare"
+        " overwrite_env expires start no_compare"
     ),
     RollbackRequest: FieldPermissions("message after request_id author to accepted_losses stack"),
     RunConfig: FieldPermissions("service cmd entrypoint env user working_dir tty console_size"),
@@ -142,7 +142,7 @@ VISIBLE: dict[type[Struct], FieldPermissions] = {kind: WRITTEN[kind] for kind in
     base.Annotations: FieldPermissions("name labels"),
     service.Service: FieldPermissions(
         f"{_OBJECT} spec spec_version previous_spec_version endpoint update_status job_status"
-        " pending_delete run_skipped",
+        " pending_delete run_skipped stopped_at",
         "previous_spec autoscale revision revisions credentials volume_move prepared_run hostname"
         " image_env anonymous_volumes",
     ),
@@ -170,7 +170,7 @@ VISIBLE: dict[type[Struct], FieldPermissions] = {kind: WRITTEN[kind] for kind in
         f"{_OBJECT} name labels spec service_id slot node_id service_annotations status"
         " desired_state spec_version job_iteration networks_attachments ports leaving start_after",
         "assigned_generic_resources volumes waits_for new_directories health_rule stops_first"
-        " awaited_ports keeps_volumes is_preview",
+        " awaited_ports keeps_volumes is_preview was_stopped resumes",
     ),
     task.TaskStatus: FieldPermissions(
         "timestamp state container_status port_status node_address boot_id",

@@ -24,6 +24,15 @@ class Gate(msgspec.Struct, frozen=True):
 
 
 GATES: dict[str, Gate] = {
+    "stack_stop": Gate(
+        "0.8.0",
+        "stopped services",
+        fields={
+            "Service": ("stopped_at",),
+            "Task": ("was_stopped", "resumes"),
+            "Deployment": ("steps.starts",),
+        },
+    ),
     "overlay_check": Gate(
         "0.8.0",
         "overlay checks of new nodes",
