@@ -175,6 +175,9 @@ class DeployedService(TypedDict):
     IsRolledBack: NotRequired[bool]  # from release 0.6.0 on
     HasCause: NotRequired[bool]  # the same
     WaitsForNode: NotRequired[bool]  # from release 0.8.0 on
+    Starts: NotRequired[bool]  # the same
+    IsStopped: NotRequired[bool]  # the same
+    IsScaledToZero: NotRequired[bool]  # the same
 
 
 class ServiceVerdict(TypedDict):

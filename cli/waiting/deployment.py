@@ -280,7 +280,7 @@ def _lines(deployment: Deployment, *, verbose: bool) -> dict[str, ProgressLine]:
     def is_shown(service: DeployedService) -> bool:
         if verbose or (not service["IsReady"] and _has_cause(service)):
             return True
-        is_part = service["IsChanged"] or service["IsOneTime"]
+        is_part = service["IsChanged"] or service["IsOneTime"] or service.get("Starts")
         return bool(is_part and (service["IsReady"] or sys.stdout.isatty()))
 
     return {
@@ -307,6 +307,22 @@ def deployment_outcome(deployment: Deployment) -> str:
     """Return the state of a deployment. An unverified one is stored as "succeeded"."""
     is_unverified = deployment.get("Verdict") == VerdictState.UNVERIFIED
     return VerdictState.UNVERIFIED.value if is_unverified else deployment["State"]
+
+
+def describe_success(stack: str, deployment: Deployment) -> str:
+    """Return the last line of a deployment, which names the services that do not run."""
+    title = f"Deployment {deployment['Number']} of {stack}"
+    back = f" with the specs of {deployment['RollbackTo']}" if deployment["RollbackTo"] else ""
+    services = deployment["Services"]
+    stopped = [service["Name"] for service in services if service.get("IsStopped")]
+    if stopped and len(stopped) == len(services):
+        return f"{title} is stored{back}, and runs after: shoal stack start {stack}"
+    line = f"{title} runs{back}."
+    if stopped:
+        line += f" Stopped: {', '.join(stopped)}."
+    if empty := [service["Name"] for service in services if service.get("IsScaledToZero")]:
+        line += f" Scaled to 0: {', '.join(empty)}."
+    return line
 
 
 def deployment_error(
@@ -387,6 +403,8 @@ def describe_service_states(deployment: Deployment) -> list[str]:
     """Return a line for each state in which a failed deployment has left its services."""
     groups: dict[str, list[str]] = {}
     for one in deployment["Services"]:
+        if one.get("IsStopped"):
+            groups.setdefault("still stopped", []).append(one["Name"])
         if not one["IsChanged"] and not one["IsOneTime"]:
             continue
         before = f"deployment {one['Before']}" if one["Before"] else "what it had before"

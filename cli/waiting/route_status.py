@@ -90,6 +90,8 @@ def show_routes(routes: list[RouteJson], certificates: Mapping[str, str]) -> Non
             text += f" (status {status}{where})"
         if route["Answer"] not in _SCHEMES:
             state = "gave no answer in time" if route["Tasks"] else "has no tasks"
+            if route.get("IsStopped"):
+                state = "shows the maintenance page, because its service is stopped"
             text = f"{route['Name']} {state}"
         if route["Answer"] == NO_RESPONSE:
             text = f"WARNING: {text}; see: shoal why {route['Service']}"

@@ -151,6 +151,12 @@ class DeploymentRequest(DeploymentOptions, frozen=True, kw_only=True):
     expires: str = ""  # a duration such as 7d, or "never"; "": as before
 
 
+class ServiceSelection(Model, frozen=True, kw_only=True):
+    """The services of a stack to stop or to start."""
+
+    services: tuple[str, ...] = ()  # none: all
+
+
 class RollbackRequest(DeploymentOptions, frozen=True, kw_only=True):
     to: int = 0  # 0: the last good deployment before the current one
     # For --keep-env: the stack of `to` with today's variables. Its kept files are those of `to`.

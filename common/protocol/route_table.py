@@ -39,6 +39,10 @@ class RouteOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         return f"RouteOptions({self.redirect!r}, {self.strips}, {self.timeout_s}, {self.secret_id})"
 
 
+# The `Maintenance.digest` of a stopped service. No token has it.
+STOPPED_DIGEST = "0" * 64
+
+
 class Maintenance(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Who reaches the tasks of a route while all others get its page."""
 

@@ -13,7 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from common.model import base, mounts, network, node, secret, service, task
-from common.model.deployment import DeploymentRequest, RollbackRequest
+from common.model.deployment import DeploymentRequest, RollbackRequest, ServiceSelection
 from common.model.image import RegistryAuth
 from common.model.stack import CheckoutFiles, FileOrigins, SentForms, Stack, StackSpec
 from common.model.stack_inputs import ContentOptions, EnvFile, EnvVariable, StackInputs
@@ -124,6 +124,7 @@ WRITTEN: dict[type[Struct], FieldPermissions] = {
         "message after request_id author stack prune rollback_on_failure notes accepted_losses"
         " overwrite_env expires start no_compare"
     ),
+    ServiceSelection: FieldPermissions("services"),
     RollbackRequest: FieldPermissions("message after request_id author to accepted_losses stack"),
     RunConfig: FieldPermissions("service cmd entrypoint env user working_dir tty console_size"),
 }

@@ -16,6 +16,7 @@ from manager.api.nodes import Nodes
 from manager.api.rebalance import RebalanceApi
 from manager.api.secrets import configs_api, secrets_api
 from manager.api.services import Services
+from manager.api.stack_stop import StackStops
 from manager.api.stacks import Stacks
 from manager.api.tasks import Tasks
 from manager.api.volume_homes import VolumeHomes
@@ -53,6 +54,7 @@ class Api:
             store=store, ids=ids, clock=clock, secrets=self.secrets, configs=self.configs
         )
         self.deployments = Deployments(store=store, ids=ids, clock=clock, stacks=self.stacks)
+        self.stops = StackStops(store, self.deployments)
         self.volumes = ClusterVolumes(store, ids)
         self.homes = VolumeHomes(store)
         self.resource_reports = ResourceReports()  # filled while this manager leads

@@ -13,7 +13,7 @@ from common.model.service import Service, ServiceSpec
 from common.model.stack import StackObjectChange, StackSpec
 from common.model.task import Task
 from common.readiness_verdict import VerdictState
-from manager.api import stacks
+from manager.api import stack_stop, stacks
 from manager.api.stacks import StackChanges
 from manager.deployments import replica_counts, service_order
 from manager.deployments.contents import DeploymentContents, matches_task_spec
@@ -42,6 +42,7 @@ def plan_steps(
     latest: Deployment | None,
     *,
     runs: bool,
+    start: Collection[str] = (),
 ) -> list[DeploymentStep]:
     """Return a step for each service in `asked`. All of them are held.
 
@@ -63,6 +64,9 @@ def plan_steps(
         if runs and service_order.is_one_time_job(spec) and (differs or spec.name not in done)
     }
     changing = changed | {name for step in held for name in step.awaits}
+    # Stopped services take their turns like changed ones, so that none starts before a held one.
+    starting = {name for name in start if name in old and old[name].stopped_at is not None}
+    changing |= {name for name in starting if not old[name].spec.mode.is_job}
     awaits = service_order.prerequisites(
         specs, old, changed=changing, runs=one_time, started=started
     )
@@ -80,6 +84,7 @@ def plan_steps(
             is_changed=spec.name in changed,
             is_one_time=spec.name in one_time,
             was_crashing=spec.name in crashing,
+            starts=spec.name in starting,
             awaits=awaits[spec.name] if runs else (),
             before=before.get(spec.name, 0),
             auth=asked.credentials.get(spec.name),
@@ -194,9 +199,13 @@ def _put(
     force = (
         old is not None
         and (not step.is_changed or matches_task_spec(tx, old, spec))
-        and _has_failed(tx, old, now)
+        and _has_failed(tx, replace(old, stopped_at=None) if step.starts else old, now)
     )
     service = stacks.put_service(tx, ids, spec, old, now, step.auth, force=force)
+    if step.starts:
+        service = stack_stop.start_service(tx, service)
+    elif old is None and is_rollback:
+        service = stack_stop.stop_with_stack(tx, service)
     if update.is_paused(service):  # only the replicas have changed
         service = tx.put(replace(service, update_status=None))
     if is_rollback:

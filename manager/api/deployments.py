@@ -46,6 +46,7 @@ from manager.api import (
     deployment_steps,
     legacy_bind_paths,
     service_warnings,
+    stack_stop,
     stack_variables,
 )
 from manager.api.stacks import StackChanges, Stacks, remove_stack_object
@@ -378,6 +379,8 @@ class Deployments:
             for part in parts:
                 if (part.kind, part.action) == ("service", "keep"):
                     deployment_steps.rerun_job(tx, tx.find(Service, name=part.name)[0], tx.now)
+        for service in stack_stop.find_stopped(tx, spec.name, request.start):
+            stack_stop.start_service(tx, service)
         return parts
 
     def _restore(self, tx: Tx, target: Deployment, spec: StackSpec) -> StackChanges:
@@ -419,6 +422,8 @@ class Deployments:
             self._check_way_back(rehearsal.wanted, earlier)
         # Only a running deployment can give up what its services have answered.
         may_reuse = earlier and (earlier[0].state == RUNNING or not request.no_compare)
+        if may_reuse and _starts_more(tx, earlier[0], request):
+            may_reuse = False
         if may_reuse and _is_as_wanted(tx, earlier[0], rehearsal, self._clock.now()):
             if target is not None:  # a rollback prints no notes
                 request = replace(request, notes=earlier[0].notes)
@@ -474,7 +479,9 @@ class Deployments:
         spec, wanted, parts, stack, unnumbered, keep_scale = rehearsal
         now = self._clock.now()
         latest = next(iter(earlier), None)
-        steps = deployment_steps.plan_steps(tx, spec, stack, parts, latest, runs=not rollback_to)
+        steps = deployment_steps.plan_steps(
+            tx, spec, stack, parts, latest, runs=not rollback_to, start=request.start
+        )
         deployment = replace(
             self._new(spec.name, 1 if latest is None else latest.number + 1, stack, steps),
             message=sanitize_audit_text(request.message),
@@ -649,6 +656,13 @@ def _write_for(deployment: Deployment, tx: Tx, write: Callable[[Tx], None]) -> N
         _judge(tx, trial)
         write(tx)
     record_changes(tx, author)
+
+
+def _starts_more(view: View, latest: Deployment, request: DeploymentRequest) -> bool:
+    """Say whether `request` starts a stopped service that `latest` is not about to start."""
+    coming = {step.name for step in latest.steps if step.starts and latest.state == RUNNING}
+    stopped = stack_stop.find_stopped(view, latest.stack, request.start)
+    return any(service.spec.name not in coming for service in stopped)
 
 
 def _is_as_wanted(view: View, latest: Deployment, rehearsal: _Rehearsal, now: dt.datetime) -> bool:

@@ -490,7 +490,7 @@ def count_service_tasks(
     )
     # Count nodes instead of tasks, because a node may have an old and a new task.
     desired = len({task.node_id for task in wanted})
-    if service.run_skipped:
+    if service.run_skipped or service.stopped_at:
         desired = 0
     elif mode.replicated_job is not None:
         desired = mode.replicated_job.max_concurrent or 0

@@ -74,6 +74,7 @@ class StackSummary(Model, frozen=True, kw_only=True):
     networks: int = msgspec.field(default_factory=int)
     secrets: int = msgspec.field(default_factory=int)
     configs: int = msgspec.field(default_factory=int)
+    stopped: int = 0  # how many of its services are
     labels: dict[str, str] = msgspec.field(default_factory=dict)
     source: str = ""
     template: str = ""  # `source` with its references to variables, if it has any
@@ -118,6 +119,8 @@ class Stacks:
                 if name := part.spec.labels.get(extension_labels.STACK):
                     found = counts.setdefault(name, {})
                     found[field] = found.get(field, 0) + 1
+                    if isinstance(part, Service) and part.stopped_at is not None:
+                        found["stopped"] = found.get("stopped", 0) + 1
         return apply_filters(
             [_summary(view, name, counts[name]) for name in sorted(counts)], filters, _TESTS
         )

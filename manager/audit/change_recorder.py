@@ -90,6 +90,8 @@ def _record(tx: Tx, caller: Caller, old: Object | None, new: Object | None) -> A
 
 
 def _causes(old: Service, new: Service, has_changed: bool) -> Iterator[str]:
+    if old.stopped_at != new.stopped_at:
+        yield "stopped" if new.stopped_at else "started"
     if new.revision is not None and new.revision != old.revision:
         cause = "" if new.revision.cause == "update" else f" ({new.revision.cause})"
         yield sanitize_audit_text(f"Revision: {new.revision.number}{cause}")

@@ -33,6 +33,10 @@ class DeployedServiceInfo(Model, frozen=True, kw_only=True):
     is_held: bool
     is_changed: bool
     is_one_time: bool
+    starts: bool  # it was stopped before
+    # These two are about the service as it is now.
+    is_stopped: bool
+    is_scaled_to_zero: bool
     before: int
 
 
@@ -66,6 +70,7 @@ def describe_deployment(view: View, deployment: Deployment, now: dt.datetime) ->
         if deployment.state == RUNNING:
             found = with_wait(view, progress.evaluate_deploy_step(view, step, now), now)
         update = found.service.update_status if found.service and not found.is_ready else None
+        current = view.get(Service, step.service_id)
         return DeployedServiceInfo(
             name=step.name,
             status=found.text,
@@ -77,6 +82,9 @@ def describe_deployment(view: View, deployment: Deployment, now: dt.datetime) ->
             is_held=step.is_pending,
             is_changed=step.is_changed,
             is_one_time=step.is_one_time,
+            starts=step.starts,
+            is_stopped=current is not None and current.stopped_at is not None,
+            is_scaled_to_zero=current is not None and progress.is_scaled_to_zero(current),
             before=step.before,
         )
 

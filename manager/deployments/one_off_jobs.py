@@ -279,6 +279,8 @@ def _check_not_twice(
 
 def check_no_conflicting_run(view: View, before: Service, wanted: Service) -> None:
     """Raise Conflict if `wanted` would start beside a run that has taken its server's place."""
+    if wanted.stopped_at is not None:
+        return
     if _keeps_running(before) or wanted.spec.mode.is_job or not defaults.replicas(wanted.spec):
         return
     name = before.spec.name
@@ -322,6 +324,8 @@ def _can_scale(service: Service) -> bool:
 
 def _keeps_running(service: Service) -> bool:
     """Whether the cluster starts a task of `service` whenever none runs."""
+    if service.stopped_at is not None:
+        return False
     spec = service.spec
     if spec.mode.is_job or defaults.restart_rules(spec.task_template).condition == "none":
         return False

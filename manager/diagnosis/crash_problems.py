@@ -31,6 +31,8 @@ def crash_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         service = view.get(Service, id)
         if service is None or service.pending_delete or service.spec.mode.is_job:
             continue
+        if service.stopped_at is not None:
+            continue
         tasks = view.find(Task, service_id=id)
         if loop := crash_loops.find(service, tasks, now):
             if outside_causes.has_lost_its_cause(view, service, loop):

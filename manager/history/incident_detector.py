@@ -231,6 +231,8 @@ class IncidentDetector:
         service = self._services.get(service_id)
         if service is None or service.pending_delete or service.spec.mode.is_job:
             return False
+        if service.stopped_at is not None:
+            return False
         return service.spec.mode.replicated is None or service.spec.mode.replicated.replicas != 0
 
     def _begin(

@@ -81,6 +81,8 @@ def _lasting_failures(
     view: View, monitor: RouteMonitor, service: Service, now: dt.datetime
 ) -> Iterator[tuple[dt.datetime, str]]:
     """Yield the start time and description of each ongoing route or port failure."""
+    if service.stopped_at is not None:
+        return
     answers = baselines.stored_answers(view, service.id)
     for port in monitor.port_statuses(view, service) if answers else ():
         has_started = now - port.task.updated_at >= start_limit(port.target, port.listeners)

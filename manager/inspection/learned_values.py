@@ -8,6 +8,7 @@ from common.byte_sizes import format_bytes
 from common.health import health_rules
 from common.model import extension_labels
 from common.model.caller_context import non_admin_caller
+from common.model.extension_labels import STACK
 from common.model.service import Service
 from common.model.task import Task
 from common.model.volume import DatabaseFiles
@@ -56,6 +57,9 @@ def learned_values(
     if service.credentials:
         value = ", ".join(login.repository for login in service.credentials)
         yield Decision("registry login", value, "stored with the service", "--with-registry-auth")
+    if service.stopped_at is not None:
+        start = f"shoal stack start {service.spec.labels.get(STACK)} {service.spec.name}"
+        yield Decision("stopped", f"since {service.stopped_at:%Y-%m-%d}", "stack stop", start)
     if service.run_skipped:
         yield Decision("last run", "skipped", "a rollback runs no job")
 

@@ -157,6 +157,8 @@ class Autoscaler:
                 self._since.pop(event.object.id, None)
 
     def _note(self, service: Service) -> None:
+        if service.stopped_at is not None:
+            return
         if is_replicated(service) and extensions.parse_stored(service.spec).autoscale is not None:
             self._services[service.id] = None
             self._new = self._new or service.id not in self._since

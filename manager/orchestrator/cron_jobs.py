@@ -66,7 +66,7 @@ class CronJobs:
                 self._note(event.object)
 
     def _note(self, service: Service) -> None:
-        if service.job_status is None or service.pending_delete:
+        if service.job_status is None or service.pending_delete or service.stopped_at:
             return
         if extensions.parse_stored(service.spec).schedule is not None:
             self._due[service.id] = service.job_status.next_execution
@@ -91,7 +91,7 @@ class CronJobs:
 
     def _start_or_skip(self, tx: Tx, service: Service, status: JobStatus, now: dt.datetime) -> None:
         schedule = extensions.parse_stored(service.spec).schedule
-        if schedule is None or service.pending_delete:
+        if schedule is None or service.pending_delete or service.stopped_at:
             return
         if status.next_execution is not None and status.next_execution <= now:
             if schedule.overlap == "forbid" and is_job_running(tx, service):

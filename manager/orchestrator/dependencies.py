@@ -13,7 +13,8 @@ ended or are paused. The conditions are:
   completed  the job is done; for other services: all tasks of the current spec have ended
              successfully
 
-A replicated service with 0 replicas meets each condition, as with `docker compose up`.
+A replicated service with 0 replicas meets each condition, as with `docker compose up`. A stopped
+service meets all but `completed`: nothing may start without its migration.
 
 `completed` is a condition for a spec, and not for each task: a spec that has met it once keeps
 starting tasks, whatever becomes of a later migration. While an update waits for it, new tasks get
@@ -104,6 +105,8 @@ def wait_reasons(view: View, service: Service) -> WaitReasons:
             tasks.append(Cause(Reason.DEPENDENCY_MISSING, text))
         elif not _is_met(view, found, dep):
             text = f"service {dep.name} ({dep.condition})"
+            if found.stopped_at is not None:
+                text += ", which is stopped"
             if dep.condition != "completed":
                 tasks.append(Cause(Reason.DEPENDENCY, text))
             elif _has_passed(view, service, found):
@@ -189,7 +192,9 @@ def _has_way_back(view: View, service: Service) -> bool:
     """Whether tasks have started with an earlier spec of `service`, and others could do so."""
     if service.spec.mode.is_job or update.with_previous_spec(service, view) is None:
         return False
-    return any(not task.waits_for for task in view.find(Task, service_id=service.id))
+    started = [task for task in view.find(Task, service_id=service.id) if not task.waits_for]
+    # A service that was changed while it was stopped has no old tasks to keep up.
+    return bool(started) and not max(started, key=by_age).was_stopped
 
 
 def find_unmet(view: View, service: Service) -> Iterator[tuple[Dependency, Service | None]]:
@@ -293,6 +298,8 @@ def _combine(causes: list[Cause]) -> Cause:
 
 def _is_met(view: View, service: Service, dep: Dependency) -> bool:
     if service.spec.mode.name == "replicated" and defaults.replicas(service.spec) == 0:
+        return True
+    if service.stopped_at is not None and dep.condition != "completed":
         return True
     tasks = view.find(Task, service_id=service.id)
     match dep.condition:

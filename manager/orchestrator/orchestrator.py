@@ -35,6 +35,8 @@ from manager.orchestrator import (
     lasting_hostname,
     partitioned_nodes,
     restart,
+    stop_order,
+    stopped_services,
     task_watch,
     unavailable_nodes,
     update,
@@ -119,6 +121,7 @@ class Orchestrator:
         self._is_upgraded = False  # True: the cluster has begun to work as a later release
         self._wake: dict[str, dt.datetime] = {}
         self._updating: dict[str, None] = {}  # ids of services with an update in progress
+        self._stopping_later: dict[str, None] = {}  # ids of services that wait for their dependents
         # Service id -> `ServiceContext.ran`.
         self._ran: dict[str, dict[str, dt.timedelta]] = {}
         self._dependency_index = DependencyIndex()
@@ -134,6 +137,7 @@ class Orchestrator:
         self._nodes, self._wake, self._ran, self._trackers, self._settled = {}, {}, {}, {}, {}
         self._came_back = False
         self._updating = {}
+        self._stopping_later = {}
         self._dependency_index = DependencyIndex()
         self._group_index = GroupIndex()
         # Id of a replicated service -> its tasks.
@@ -182,6 +186,9 @@ class Orchestrator:
                     del self._dirty[id]
 
     def on_event(self, event: Event) -> None:
+        if self._stopping_later and stop_order.may_end_wait(event):
+            self._dirty |= self._stopping_later
+            self._stopping_later = {}
         if self._dependency_index.by_name:
             self._dirty |= self._dependency_index.affected_services(event)
         for id in self._group_index.affected_services(event):
@@ -259,6 +266,8 @@ class Orchestrator:
     def _reconcile(self, tx: Tx, service: Service, now: dt.datetime) -> None:
         context = self._context(tx, service, now)
         self._group_index.put(context)
+        if context.stop_held_until is not None:
+            self._stopping_later[service.id] = None
         tracker = self._trackers.get(service.id)
         if tracker is not None and context.group is None and tracker.allows_partial_pass(context):
             wake_at = self._check_changed_slots(tx, context, tracker)
@@ -280,6 +289,9 @@ class Orchestrator:
             ran=self._ran.get(service.id, {}),
             waits_for=Cause(waits.tasks_reason, waits.tasks),
             update_waits_for=Cause(waits.update_reason, waits.update),
+            stop_held_until=stop_order.held_until(
+                view, service, self._dependency_index.by_name, now
+            ),
         )
         if (group := group_majority.find_group(view, service)) is not None:
             peers = (peer for peer in group.services if peer.id != service.id)
@@ -325,7 +337,7 @@ class Orchestrator:
         id = context.service.id
         if left:
             self._dirty[id] = None
-        if any(tx.get(Task, task.id) is None for task in left):
+        if context.service.stopped_at or any(tx.get(Task, task.id) is None for task in left):
             return
         tracker = SlotTracker(context, task_plan)
         if not tracker.set_missing_slots(*count_missing_slots(context, task_plan)):
@@ -463,6 +475,8 @@ def plan_service(
     `write` stores a changed service, and returns it with its new version number. New tasks contain
     this number.
     """
+    if context.service.stopped_at is not None and not context.service.pending_delete:
+        return stopped_services.plan_stop(context, task_plan)
     with graceful_drain.defer_task_stops(context, task_plan, view) as inner:
         return _plan(inner, task_plan, view, write)
 
@@ -471,8 +485,7 @@ def _plan(
     context: ServiceContext, task_plan: TaskPlan, view: View, write: Callable[[Service], Service]
 ) -> Service:
     if context.service.pending_delete:
-        for task in task_plan.tasks():
-            task_plan.set_desired_state(task, TaskState.REMOVE)
+        stop_order.end_tasks(context, task_plan, TaskState.REMOVE)
         return context.service
     if spared := partitioned_nodes.tasks_to_keep(context, task_plan, view):
         context = dataclasses.replace(context, spared=context.spared | spared)
@@ -566,6 +579,7 @@ def _wanted(service: Service) -> tuple[object, ...]:
         service.volume_move,
         service.prepared_run,
         service.run_skipped,
+        service.stopped_at,
     )
 
 

@@ -52,6 +52,7 @@ class ServiceContext:
     - `spared`: ids of tasks not evicted for now (`graceful_drain.py`, `partitioned_nodes.py`)
     - `group` and `peer_tasks`: the service's group, and the tasks of the other services in it
     - `capacity`: slot number -> how many replicas fit on the available nodes that could take it
+    - `stop_held_until`: set while an ending service waits for its dependents (`stop_order.py`)
     """
 
     service: Service
@@ -70,6 +71,7 @@ class ServiceContext:
     peer_tasks: Sequence[Task] = ()
     silent_nodes: SilentNodes = dict
     capacity: Callable[[int], int] = lambda _: 0
+    stop_held_until: dt.datetime | None = None
 
     def for_replacement(self, task: Task | None) -> "ServiceContext":
         """Return the context for the next task in the slot of `task`.
@@ -410,6 +412,11 @@ def fill_slot(
         next((task for task in reversed(tasks) if not has_exited(task)), None)
     )
     waits = slot is not None and any(not has_stopped(context, slot, task) for task in slot.tasks)
-    add_task(
+    task = add_task(
         context, task_plan, key, TaskState.READY if waits else target_task_state(context.service)
     )
+    # Tasks that have failed beside the stopped one, as in a paused update, are passed over.
+    last = next((old for old in reversed(tasks) if old.was_stopped or not has_exited(old)), None)
+    if last is not None and last.was_stopped:
+        is_changed = is_task_outdated(context.service, last, context.node(last.node_id))
+        task_plan.put(replace(task, resumes=not is_changed))

@@ -6,6 +6,7 @@ This module only decides which slots to fill and to empty. The scheduler chooses
 
 import datetime as dt
 import itertools
+import math
 from collections import Counter
 from collections.abc import Callable
 
@@ -92,6 +93,8 @@ def plan_replicas(context: ServiceContext, task_plan: TaskPlan) -> None:
         and slot.latest_task.desired_state is TaskState.SHUTDOWN
     ]
     lost.sort(key=lambda slot: _stopped_at(context, task_plan, slot), reverse=True)
+    # If the service was scaled down while it was stopped, the lowest slots start again.
+    lost.sort(key=lambda slot: _number(slot) if slot.latest_task.was_stopped else math.inf)
     taken = {*filled, *dead, *(slot.key for slot in lost)}
     unused = (number for number in itertools.count(1) if number not in taken)
     for key in itertools.islice(itertools.chain((slot.key for slot in lost), unused), missing):

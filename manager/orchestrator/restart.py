@@ -147,6 +147,7 @@ def has_exhausted_restarts(context: ServiceContext, slot: Slot) -> bool:
         not slot.active
         and latest.desired_state is TaskState.SHUTDOWN
         and has_exited(latest)
+        and not latest.was_stopped
         and not may_restart(context.for_replacement(latest), slot, latest, latest.updated_at)
     )
 

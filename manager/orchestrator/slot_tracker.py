@@ -77,7 +77,7 @@ class SlotTracker:
         `tasks` are all tasks of the service. Return None if the service needs a full pass.
         """
         service, filled = context.service, 0
-        if service.pending_delete or update.is_in_progress(service):
+        if service.pending_delete or service.stopped_at or update.is_in_progress(service):
             return None
         found, groups = cls(context, TaskPlan(())), dict[SlotKey, list[Task]]()
         yield from for_each_in_chunks(
@@ -297,6 +297,7 @@ def _basis(context: ServiceContext) -> tuple[object, ...]:
         service.spec_version,
         service.update_status,
         service.pending_delete,
+        service.stopped_at,
         context.log_driver,
         context.waits_for,
         context.update_waits_for,

@@ -58,7 +58,9 @@ def expired_tasks(slot: Slot, limit: int, max_attempts: int) -> list[Task]:
         # Keep the last task, which shows that the restart policy gave up on this slot.
         keep = max(keep, 1)
     expired = history[: max(len(history) - keep, 0)]
-    holders = _file_holders(slot, history) if expired else ()
+    holders = _file_holders(slot, history) if expired else set()
+    if expired and not runs:  # the next start needs the files of the last one that was stopped
+        holders.update([task.id for task in history if task.was_stopped and task.status.ran_s][-1:])
     return [task for task in expired if task.id not in holders]
 
 

@@ -24,6 +24,7 @@ from common.model.task import Task
 from common.protocol import route_options
 from common.protocol.route_table import (
     RELEASES_MAX,
+    STOPPED_DIGEST,
     Maintenance,
     RouteChange,
     RouteEntry,
@@ -262,6 +263,9 @@ class RouteTable:
 
     def _with_maintenance(self, route: ServiceRoute, entry: RouteEntry) -> RouteEntry:
         stored = self._maintenances.get(maintenance.maintenance_id(route.stack, route.host))
+        if stored is None and route.service.stopped_at and not route.redirect:
+            closed = Maintenance(digest=STOPPED_DIGEST, servers=entry.servers)
+            return replace(entry, maintenance=closed, servers=())
         if stored is None:
             return entry
         exceptions = Maintenance(

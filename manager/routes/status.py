@@ -76,6 +76,7 @@ class RouteStatus(Model, frozen=True, kw_only=True):
     check: str = ""  # the value of `shoal.route.check`
     status: int = 0
     maintenance: bool = False
+    is_stopped: bool = False  # its service is, so visitors get the maintenance page
     redirect_loop: bool = False
     published: int = 0  # see `port_pages.py`; `host` is then the address of a node
     refused: bool = False  # the status is 400, 403 or 404, but the page has worked before
@@ -159,6 +160,7 @@ def route_statuses(view: View, found: Iterable[ServiceRoute]) -> list[RouteStatu
             timeout_seconds=route.timeout_s,
             check=route.check,
             maintenance_page=_maintenance_page(maintenance.find(view, route)),
+            is_stopped=route.service.stopped_at is not None,
             options=_given_options(route),
         )
         for route in found
@@ -202,7 +204,8 @@ def sample_routes(found: Iterable[R]) -> list[R]:
 
 def sample_services(view: View, services: Iterable[Service]) -> list[RouteStatus]:
     """Return those routes of `services` whose answers are judged."""
-    listed = [route for service in services for route in service_routes(service)]
+    started = (service for service in services if service.stopped_at is None)
+    listed = [route for service in started for route in service_routes(service)]
     return route_statuses(view, sample_routes(listed)) if listed else []
 
 

@@ -584,7 +584,9 @@ def _made_room_at(view: View, id: str) -> dt.datetime:
 
 
 def _follows_files(view: View, stacks: StackRules, task: Task) -> bool:
-    return has_local_data(task.spec) or stacks.restarted_task(view, task) is not None
+    if task.resumes or has_local_data(task.spec):
+        return True
+    return stacks.restarted_task(view, task) is not None
 
 
 def _may_have_data(view: View, stacks: StackRules, task: Task) -> bool:

@@ -102,6 +102,10 @@ class ServiceProgress:
         return dataclasses.replace(self, state=state, reason=reason)
 
 
+# It names no service, so that no routes or ports are tried.
+_STOPPED = ServiceProgress("stopped", ProgressState.READY)
+
+
 def evaluate_deploy_step(
     view: View, step: DeploymentStep, now: dt.datetime, *, has_ended: bool = False
 ) -> ServiceProgress:
@@ -127,6 +131,8 @@ def evaluate_deploy_step(
             )
     if service is None or step.is_pending:
         return ServiceProgress(f"waits for {', '.join(step.awaits)}")
+    if service.stopped_at is not None:
+        return _STOPPED
     if service.spec.mode.is_job and not step.is_one_time:
         return ServiceProgress(describe_idle_job(service), ProgressState.READY)
     found = evaluate_service(view, service, now, since=step.applied_at)
@@ -203,6 +209,7 @@ def _absent_home(view: View, service: Service, own_name: str) -> str:
         in_stack = one.spec.labels.get(STACK) == service.spec.labels.get(STACK)
         if (
             in_stack
+            and one.stopped_at is None
             and defaults.replicas(one.spec)
             and (node := unavailable_nodes.awaited_volume_node(view, one))
         ):
@@ -261,6 +268,8 @@ def evaluate_service(
     have stayed up for a while. `is_restart`: nobody has changed the spec, so after an update that
     was paused earlier, tasks with the old spec count, too.
     """
+    if service.stopped_at is not None:
+        return _STOPPED
     everything = view.find(Task, service_id=service.id)
     loop = crash_loops.find(service, everything, now) if now is not None else None
     if loop is not None and outside_causes.has_lost_its_cause(view, service, loop):

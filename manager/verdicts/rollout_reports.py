@@ -103,6 +103,8 @@ def _of_change(
         return ServiceProgress(
             "removed", ProgressState.FAILED, "the service was removed before all its tasks ran"
         )
+    if service.stopped_at is not None:
+        return _of_stopped(view, service, forced=forced)
     if not forced and extensions.parse_stored(service.spec).schedule is not None:
         return ServiceProgress(progress.describe_idle_job(service), ProgressState.READY)
     if progress.is_scaled_to_zero(service) and (left := _count_processes(view, service)):
@@ -129,6 +131,20 @@ def _of_change(
         ]
         return dataclasses.replace(found, awaited=awaited)
     return found
+
+
+def _of_stopped(view: View, service: Service, *, forced: bool) -> ServiceProgress:
+    if forced and service.spec.mode.is_job:
+        reason = "the job is stopped, and runs only after `shoal stack start`"
+        return ServiceProgress("stopped", ProgressState.FAILED, reason)
+    # A task that its node is still preparing may start before the node hears of the stop.
+    left = sum(
+        task.status.state.on_node and not node_is_down(view.get(Node, task.node_id))
+        for task in view.find(Task, service_id=service.id)
+    )
+    if left:
+        return ServiceProgress(f"waiting for {left} task{'s' * (left > 1)} to stop")
+    return ServiceProgress("stopped", ProgressState.READY)
 
 
 def _awaited(view: View, service: Service) -> list[Service]:

@@ -2,7 +2,8 @@
 
 A single replica mounts its anonymous volumes by name (`common/volumes/anonymous_volumes.py`). A
 stateful task gets the other ones from the last container of its slot, and after a restart also
-that container's writable layer (`worker/engine/file_handover.py`).
+that container's writable layer (`worker/engine/file_handover.py`). After `stack stop` and
+`stack start`, every task gets both.
 """
 
 import logging
@@ -87,11 +88,15 @@ async def keep_volumes(engine: "Engine", task: Task, container: Container) -> No
 
 async def take_over(engine: "Engine", task: Task, container: Container) -> None:
     """Give the new container of a stateful task what the last one has left. Raises ShoalError."""
-    if not task.health_rule or task.job_iteration is not None or container.has_run:
+    if (
+        not (task.health_rule or task.resumes)
+        or task.job_iteration is not None
+        or container.has_run
+    ):
         return
     config, spec = container.config, container_config.container_spec(task)
     image = ImageSettings(env=telling_variables(config.env or (), config.entrypoint, config.cmd))
-    if not classify(task.service_annotations.labels, spec, image).is_stateful:
+    if not (task.resumes or classify(task.service_annotations.labels, spec, image).is_stateful):
         return
     try:
         earlier = [

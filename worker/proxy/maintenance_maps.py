@@ -4,7 +4,7 @@ import hashlib
 from collections.abc import Mapping
 
 from common.model.routes import WILDCARD, wildcard_for_host
-from common.protocol.route_table import Maintenance, RouteEntry
+from common.protocol.route_table import STOPPED_DIGEST, Maintenance, RouteEntry
 from worker.proxy import address_ranges
 
 PAGES = "pages"  # from a backend to the `page_file_name` of its own page
@@ -48,6 +48,7 @@ def _closed_names_of_wildcards(routes: Mapping[str, RouteEntry]) -> dict[str, Ma
         route.host: route.maintenance
         for route in routes.values()
         if route.maintenance is not None and route.host not in routes
+        if route.maintenance.digest != STOPPED_DIGEST  # that is about one service, not its host
         if not route.host.startswith(WILDCARD) and wildcard_for_host(route.host) in hosts
     }
 

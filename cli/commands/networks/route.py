@@ -61,6 +61,8 @@ def list_routes(client: Client, quiet: bool, output: str) -> None:
 
 def _options_cell(listed: RouteJson) -> str:
     parts = [describe_route_options(listed)]
+    if listed.get("IsStopped"):
+        parts.insert(0, "stopped")
     if page := listed.get("MaintenancePage"):
         exception = f" except for {' '.join(page['Allow'])}" if page["Allow"] else ""
         parts.insert(0, f"in maintenance{exception}")

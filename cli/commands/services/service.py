@@ -65,6 +65,8 @@ def format_replicas(item: Service) -> str:
     status = item.get("ServiceStatus") or {}
     desired = status.get("DesiredTasks", 0)
     text = f"{status.get('RunningTasks', 0)}/{desired}"
+    if "StoppedAt" in item:
+        return f"{text} (stopped)"
     mode = item["Spec"]["Mode"]
     if not mode_name(mode).endswith("-job"):
         return text

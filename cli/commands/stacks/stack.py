@@ -37,6 +37,8 @@ _COMMANDS = {
     "port-forward": "stacks.stack_port_forward:port_forward",
     "reset-password": "stacks.stack_passwords:reset_password",
     "restart": "stacks.stack_exec",
+    "start": "stacks.stack_stop",
+    "stop": "stacks.stack_stop",
     "env": "stacks.stack_env",
     "run": "stacks.stack_run:run_in_stack",
 }
@@ -99,6 +101,9 @@ def list_stacks(client: Client, wanted: tuple[str, ...], quiet: bool, output: st
         headings += ("EXPIRES",)
         times = (format_timestamp(item.get("ExpiresAt", "")) for item in found)
         rows = [(*row, time) for row, time in zip(rows, times, strict=True)]
+    if any("Stopped" in item for item in found):
+        headings += ("STOPPED",)
+        rows = [(*row, item.get("Stopped", 0)) for row, item in zip(rows, found, strict=True)]
     fmt.show_list(headings, rows, found, quiet=quiet, output=output)
 
 

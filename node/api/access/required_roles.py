@@ -37,6 +37,7 @@ _DEPLOY = """
     POST /configs/{id}/versions, DELETE /configs/{id},
     POST /shoal/stacks/{name}, DELETE /shoal/stacks/{name}, POST /shoal/stacks/{name}/run,
     POST /shoal/stacks/{name}/deployments, POST /shoal/stacks/{name}/rollback,
+    POST /shoal/stacks/{name}/stop, POST /shoal/stacks/{name}/start,
     POST /services/{id}/exec, POST /shoal/exec/{id}/start, GET /shoal/exec/{id}/stream,
     POST /shoal/exec/{id}/resize, GET /shoal/exec/{id}/json,
     POST /services/{id}/copy-from, POST /services/{id}/copy-to, POST /services/{id}/port-forward,

@@ -37,6 +37,8 @@ ALWAYS = {
     ("POST", "/shoal/services/{id}/restore"),
     ("DELETE", "/shoal/volumes/{name}/change"),
     ("POST", "/shoal/stacks/{name}/run"),
+    ("POST", "/shoal/stacks/{name}/stop"),
+    ("POST", "/shoal/stacks/{name}/start"),
     ("POST", "/shoal/alerts/{name}/test"),
     ("GET", "/shoal/backups/kit"),
     ("POST", "/shoal/backups/run"),

@@ -17,7 +17,13 @@ from common.docker.image_reference import is_shared_image
 from common.errors import Conflict, Forbidden, Invalid, NotFound, NotSupported
 from common.model.base import to_builtins
 from common.model.caller_context import acting_as, non_admin_caller
-from common.model.deployment import RUNNING, DeploymentRequest, Loss, RollbackRequest
+from common.model.deployment import (
+    RUNNING,
+    DeploymentRequest,
+    Loss,
+    RollbackRequest,
+    ServiceSelection,
+)
 from common.model.stack import StackObjectChange, StackSpec
 from node.api.cluster import data_loss_warnings, spec_validation
 from node.api.cluster.leader_routing import while_leading
@@ -56,6 +62,8 @@ class StackRoutes:
             ),
             Route("POST", f"{one}/deployments", self.start_deployment, on_leader=True),
             Route("POST", f"{one}/rollback", self.roll_back, on_leader=True),
+            Route("POST", f"{one}/stop", self.stop, on_leader=True),
+            Route("POST", f"{one}/start", self.start, on_leader=True),
         ]
 
     async def list_stacks(self, request: web.Request) -> web.StreamResponse:
@@ -305,6 +313,17 @@ class StackRoutes:
             proposal.spec, lambda _: deployments.list_losses(proposal)
         )
         return json_response({"Losses": _to_json(losses)})
+
+    async def stop(self, request: web.Request) -> web.StreamResponse:
+        """Stop the `Services` of the body, or all. This does not wait for their tasks."""
+        asked = await params.read_body(request, ServiceSelection)
+        stops = leading_manager(self._daemon).api.stops
+        return json_response(await stops.stop(request.match_info["name"], asked.services))
+
+    async def start(self, request: web.Request) -> web.StreamResponse:
+        asked = await params.read_body(request, ServiceSelection)
+        stops = leading_manager(self._daemon).api.stops
+        return json_response(await stops.start(request.match_info["name"], asked.services))
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
         stacks = leading_manager(self._daemon).api.stacks

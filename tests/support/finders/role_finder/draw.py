@@ -78,6 +78,9 @@ OFTEN = {
     "POST /services/{id}/update": 25,
     "POST /shoal/stacks/{name}/deployments": 6,
     "POST /shoal/stacks/{name}/rollback": 5,
+    # Stopped services try nothing, so they should not stay so for long.
+    "POST /shoal/stacks/{name}/stop": 0.5,
+    "POST /shoal/stacks/{name}/start": 4,
     "DELETE /services/{id}": 8,
     "DELETE /secrets/{id}": 3,
     "POST /secrets/{id}/versions": 3,
@@ -295,6 +298,8 @@ class Draw:
                 return {"Stack": self.world.shop(), "Prune": False}
             case "RollbackRequest":
                 return {"To": self.pick([0, 1, 1, 2])}
+            case "ServiceSelection":
+                return {"Services": self.pick([[], [self._name("services")]])}
             case "NetworkSpec":
                 return {"Name": self.pick(NEW_NAMES), "Labels": stack, "Driver": "overlay"}
             case "SecretSpec" | "ConfigSpec":

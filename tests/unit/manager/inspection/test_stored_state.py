@@ -76,6 +76,7 @@ SHOWN = {
     "must answer": "ServiceBaseline.answers",
     "registry login": "Service.credentials PullCredentials.repository",
     "last run": "Service.run_skipped",
+    "stopped": "Service.stopped_at",
 }
 
 # The reason -> what it is for. A struct in such a field is left out as a whole.
@@ -260,6 +261,7 @@ def store_everything(project):
             hostname=mark("Service.hostname"),
             credentials=(login,),
             run_skipped=True,
+            stopped_at=dt.datetime(2027, 1, 1, tzinfo=dt.UTC),
         ),
         ServiceBaseline(id=service.id, answers={mark("ServiceBaseline.answers"): now}),
         RouteMaintenance(

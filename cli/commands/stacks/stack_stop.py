@@ -1,0 +1,53 @@
+"""Implements `shoal stack stop` and `stack start`."""
+
+from collections.abc import Sequence
+
+import click
+
+from cli.client.client import Client
+from cli.flags.option_groups import combine_options
+from cli.output import format as fmt
+from cli.output.command_helpers import pass_client
+from cli.waiting.manager_retry import ask_leader
+from cli.waiting.service_progress import raise_unless_ready
+from cli.waiting.stack_progress import wait_deployed
+
+_parameters = combine_options(
+    click.option("-d", "--detach", is_flag=True, help="Do not wait for the tasks."),
+    click.option("-q", "--quiet", is_flag=True, help="Show no progress."),
+    click.argument("stack"),
+    click.argument("names", metavar="[SERVICE]...", nargs=-1),
+)
+
+
+@click.command()
+@_parameters
+@pass_client
+def stop(client: Client, detach: bool, quiet: bool, stack: str, names: tuple[str, ...]) -> None:
+    """Stop a stack's services, and keep their containers.
+
+    A service stops after those that depend on it. Files, numbers of replicas and addresses stay,
+    and routes show the maintenance page until `stack start` or `stack deploy` (default: all
+    services).
+    """
+    _request(client, f"/shoal/stacks/{stack}/stop", names, detach=detach, quiet=quiet)
+
+
+@click.command()
+@_parameters
+@pass_client
+def start(client: Client, detach: bool, quiet: bool, stack: str, names: tuple[str, ...]) -> None:
+    """Start a stack's stopped services, and what they depend on.
+
+    One-time services that are done, such as migrations, do not run again (default: all services).
+    """
+    _request(client, f"/shoal/stacks/{stack}/start", names, detach=detach, quiet=quiet)
+
+
+def _request(client: Client, path: str, names: Sequence[str], *, detach: bool, quiet: bool) -> None:
+    answer = ask_leader(client, lambda: client.post(path, {"Services": names}), has_answered=False)
+    fmt.show_warnings(answer)
+    if answer["Services"] and not detach:
+        # With `rollback`, an update that has failed earlier does not count against this command.
+        report = wait_deployed(client, answer["Services"], timeout_s=0, quiet=quiet, rollback=True)
+        raise_unless_ready(client, report)
