@@ -94,19 +94,26 @@ def network_entries(network: Network) -> list[EndpointTableEntry]:
     return [EndpointTableEntry(item, frozenset((network.id,)))]
 
 
-def service_entries(service: Service, network_id: Callable[[str], str]) -> list[EndpointTableEntry]:
+def service_entries(
+    service: Service,
+    network_id: Callable[[str], str],
+    stays_on: Callable[[str], bool] = lambda _: False,
+) -> list[EndpointTableEntry]:
     """Return the entry of a service: its name, VIPs, aliases and published ports.
 
     `network_id` converts the name or id of a network to its id, or to "" if it is unknown.
 
     A service without networks and without ports in ingress mode has no entry. A service that is
-    being removed has no entry either, because a new service may already have the same name.
+    being removed has no ports, and is known only on the networks for whose ids `stays_on` is true.
     """
-    if service.pending_delete:
-        return []
     ports = ingress_ports(service)
     aliases = _aliases(service, network_id)
     vips, vips6 = _vips(service, ipv6=False), _vips(service, ipv6=True)
+    if service.pending_delete:
+        ports = ()
+        aliases = {id: names for id, names in aliases.items() if stays_on(id)}
+        vips = {id: vip for id, vip in vips.items() if stays_on(id)}
+        vips6 = {id: vip for id, vip in vips6.items() if stays_on(id)}
     topics = frozenset((*vips, *aliases, *((EVERYWHERE,) if ports else ())))
     if not topics:
         return []

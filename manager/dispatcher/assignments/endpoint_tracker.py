@@ -17,6 +17,7 @@ from manager.dispatcher.assignments.endpoint_table import (
     EndpointTable,
 )
 from manager.dispatcher.assignments.proxy_detection import PossibleProxies, possible_proxies
+from manager.dispatcher.assignments.removed_services import RemovedServices
 from manager.dispatcher.assignments.route_source import RouteSource
 from manager.dispatcher.assignments.task_index import TaskIndex, discard_from_index
 from manager.dispatcher.assignments.task_names import NO_NAMES, TaskNames, task_names
@@ -39,6 +40,7 @@ class EndpointTracker:
         self._network_ids: dict[str, str] = {}  # by name
         self._network_users: dict[str, dict[str, None]] = {}  # network id or name -> service ids
         self._ingress: set[str] = set()  # ids of services that publish ports on all nodes
+        self._removed = RemovedServices(index)
 
     def unindexed_objects(self) -> list[Object]:
         """Return the known objects that the index does not have."""
@@ -75,7 +77,9 @@ class EndpointTracker:
         if old is not None:
             self._note_networks(old, wanted=False)
         self._note_networks(service, wanted=True)
-        self._put_service_entries(service)
+        self._removed.put_service(service)
+        for named in (*self._removed.namesakes(service), service):
+            self._put_service_entries(named)
         has_ports = bool(endpoint_entries.ingress_ports(service)) and not service.pending_delete
         self._set_ingress(service.id, has_ports)
         if old is None or old.spec.mode.is_single != service.spec.mode.is_single:
@@ -90,6 +94,8 @@ class EndpointTracker:
         self._count(old, -1)
         self._count(task, 1)
         self._show_task(task)
+        if service := self._removed.put_task(task):
+            self._put_service_entries(service)
 
     def put_container(self, item: ContainerAttachment) -> None:
         if item.id not in self._containers:
@@ -106,7 +112,12 @@ class EndpointTracker:
             case Task():
                 self._count(old, -1)
                 self._routes.on_task_changed(old)
+                if service := self._removed.put_task(old, is_deleted=True):
+                    self._put_service_entries(service)
             case Service():
+                self._removed.remove_service(old)
+                for namesake in self._removed.namesakes(old):
+                    self._put_service_entries(namesake)
                 self._note_networks(old, wanted=False)
                 self._set_ingress(old.id, False)
                 for task in self._index.tasks_of_service(old.id):
@@ -135,7 +146,14 @@ class EndpointTracker:
         return {*self._network_users.get(network_id, ()), *self._network_users.get(name, ())}
 
     def _put_service_entries(self, service: Service) -> None:
-        entries = endpoint_entries.service_entries(service, self._network_id)
+        def stays_on(network_id: str) -> bool:
+            """A new service takes the name over on its networks."""
+            return self._removed.still_serves(service.id) and not any(
+                not other.pending_delete and other.id in self._users_of(network_id)
+                for other in self._removed.namesakes(service)
+            )
+
+        entries = endpoint_entries.service_entries(service, self._network_id, stays_on)
         self._table.replace_entries(_owner(service), entries)
 
     def _network_id(self, target: str) -> str:
