@@ -66,6 +66,7 @@ def _with_summary(cluster: DeployedStack, stack: Mapping[str, Any]) -> DeployedS
         inputs=msgspec.convert(stack.get("Inputs"), StackInputs | None),
         pending={spec["Name"]: spec for spec in stack.get("Pending", ())},
         expires_at=stack.get("ExpiresAt", ""),
+        has_stopped_services="Stopped" in stack,
     )
 
 

@@ -40,6 +40,7 @@ class DeployedStack(NamedTuple):
     image_env: Mapping[str, Sequence[str]] = {}  # `Service.image_env`, by the services' names
     leftover: StackInputs | None = None  # the variables of a removed stack of this name
     expires_at: str = ""
+    has_stopped_services: bool = False
 
     @property
     def latest_specs(self) -> dict[str, Spec]:

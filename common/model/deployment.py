@@ -147,7 +147,7 @@ class DeploymentRequest(DeploymentOptions, frozen=True, kw_only=True):
     no_compare: bool = False
     notes: tuple[str, ...] = ()
     overwrite_env: bool = False  # the variables replace the stored ones, whoever has stored them
-    start: tuple[str, ...] = ()  # full names of the services that start if they are stopped
+    start: bool = False  # the services of `stack` start, if they are stopped
     expires: str = ""  # a duration such as 7d, or "never"; "": as before
 
 

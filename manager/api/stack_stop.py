@@ -13,6 +13,7 @@ from common.model.deployment import OVERTAKEN, RUNNING, Deployment
 from common.model.extension_labels import STACK
 from common.model.node import Node
 from common.model.service import Service
+from common.model.stack import StackSpec
 from common.model.task import Task
 from manager.deployments.deployer import DeploymentWriter
 from manager.deployments.one_off_jobs import check_no_conflicting_run
@@ -96,9 +97,10 @@ def stop_with_stack(tx: Tx, service: Service) -> Service:
     return service
 
 
-def find_stopped(view: View, stack: str, names: Sequence[str]) -> list[Service]:
-    services = stack_objects(view, stack, Service) if names else []
-    return [service for service in services if service.stopped_at and service.spec.name in names]
+def find_stopped(view: View, stack: StackSpec) -> list[Service]:
+    """Return those of the services in `stack` that are stopped."""
+    services = (each for spec in stack.services for each in view.find(Service, name=spec.name))
+    return [service for service in services if service.stopped_at is not None]
 
 
 def start_service(tx: Tx, service: Service) -> Service:

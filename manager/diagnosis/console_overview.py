@@ -64,6 +64,7 @@ class ServiceRow(Model, frozen=True, kw_only=True):
     verdict: VerdictState  # on its tasks as they are now
     update: str = msgspec.field(default_factory=str)  # state of the service's last update
     ports: tuple[str, ...] = msgspec.field(default_factory=lambda: ())
+    stopped: bool = False
     routed: bool  # whether it has a route, so that the problems of the proxy affect it
     updated_at: dt.datetime
 
@@ -276,6 +277,7 @@ def _service_row(service: Service, status: ServiceStatus, verdict: VerdictState)
         digest=container.image.partition("@")[2] if container is not None else "",
         mode=spec.mode.name,
         routed=bool(spec.labels.get(ROUTE)),
+        stopped=service.stopped_at is not None,
         running=status.running_tasks,
         wanted=status.desired_tasks,
         verdict=verdict,

@@ -39,6 +39,7 @@ export interface ServiceRow {
   Update: string;
   Ports: string[];
   Routed?: boolean;
+  Stopped?: boolean;
   UpdatedAt: string;
 }
 
@@ -367,6 +368,7 @@ export interface Route {
   Options?: Record<string, string>;
   PasswordSecret?: string;
   TimeoutSeconds?: number;
+  IsStopped?: boolean;
   MaintenancePage?: { Since: string; Allow: string[] };
   /** That of the last 5 minutes. Leaders before release 0.6.0 give none. */
   Traffic?: { Requests: number; Errors: number; LatencySeconds: number };

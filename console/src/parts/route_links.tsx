@@ -26,7 +26,7 @@ export function RouteLink({ route, certificates }: { route: Route; certificates:
           {url}
         </a>
       )}
-      {route.MaintenancePage !== undefined && (
+      {(route.MaintenancePage !== undefined || route.IsStopped === true) && (
         <>
           {" "}
           <State name="maintenance" />

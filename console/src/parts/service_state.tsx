@@ -43,6 +43,7 @@ export function TaskCount({ row, details }: { row: ServiceRow; details?: Service
   // A service that is only short of tasks still serves.
   const isDown = isFailing && (row.Running === 0 || row.Verdict === "ready");
   const name = isDown ? "failed" : (row.Verdict ?? "unverified");
+  if (row.Stopped === true) return <State name="shutdown">stopped</State>;
   if (isJob(row)) return details === undefined ? null : <JobState job={details} name={name} />;
   return (
     <State name={name}>

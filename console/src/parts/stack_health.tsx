@@ -33,6 +33,9 @@ export function StackHealth(props: { name: string; rows: readonly ServiceRow[]; 
   if (cluster.lost !== "") return <State name="unknown" />;
   if (rows.length === 0) return <State name="shutdown">no services</State>;
   if (props.isDeploying === true || rows.some(isUpdating)) return <State name="updating" />;
+  const stopped = rows.filter((row) => row.Stopped === true).length;
+  if (stopped === rows.length) return <State name="shutdown">stopped</State>;
+  if (stopped > 0) return <State name="warning">{stopped} of {rows.length} stopped</State>;
   const warnings = cluster.problems.filter(
     (one) => rows.some((row) => affects(one, row)) || (one.Kind === "stack" && one.Name === name),
   ).length;
