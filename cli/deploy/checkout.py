@@ -100,6 +100,17 @@ def read_checkout(
     return Checkout(project, deployed, options, flags)
 
 
+def read_project_name() -> str:
+    """Return the stack's name by the project alone. Raises UsageError."""
+    try:
+        name = find_project_name(_request(None, GivenOptions((), (), ())), os.environ, _read_file)
+    except Invalid as error:
+        raise click.UsageError(f"name the STACK, as no project names it here: {error}") from error
+    if not name:
+        raise click.UsageError(_NO_NAME)
+    return name
+
+
 def read_alone(name: str | None, given: GivenOptions) -> Project:
     """Read the compose files without a cluster. Raises Invalid and UsageError."""
     return _load(_request(name, given), _read_file)

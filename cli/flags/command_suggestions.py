@@ -27,6 +27,9 @@ _COMPOSE = {
     "logs": "stack logs {stack}",
     "scale": "service scale {stack}_SERVICE=REPLICAS",
     "pull": "stack deploy -f {file} {stack}",
+    "stop": "stack stop {stack} [SERVICE]",
+    "start": "stack start {stack} [SERVICE]",
+    "kill": "stack kill -s SIGNAL {stack} [SERVICE]",
     "create": "stack deploy -f {file} {stack}",
     "run": "stack run {stack} SERVICE [COMMAND…]",
     "exec": "stack exec {stack} SERVICE COMMAND…",
@@ -163,6 +166,10 @@ _OF_SERVICE = {
     "--restart": "use --restart-condition",
     "--rm": "leave it out, because ended tasks are always removed after some time",
 }
+_OF_UP = {
+    "--force-recreate": "deploy without it, and then run: shoal stack restart STACK",
+    "--scale": "deploy without it, and then run: shoal service scale STACK_SERVICE=REPLICAS",
+}
 # Command -> its options that users expect from docker -> what to do instead.
 _OPTIONS_OF = {
     "": {
@@ -183,6 +190,9 @@ _OPTIONS_OF = {
         "--progress": _LEAVE_OUT,
         "--push": "use --tag, and then: shoal push IMAGE",
     },
+    "stack deploy": _OF_UP,
+    "stack up": _OF_UP,
+    "stack exec": {"--index": "write the number after the service, as in web.2"},
     "service create": {
         **_OF_SERVICE,
         "--add-host": "use --host",
@@ -260,6 +270,8 @@ def _for_container_command(words: Sequence[str]) -> str:
     paths = [word for word in words[1:] if not word.startswith("-")]
     if words[0] == "cp" and paths and re.match(r"[^/.][^/]*:", paths[-1]):
         return _COPY_IN
+    if words[0] == "kill" and any(word.startswith(("-s", "--signal")) for word in words):
+        return "stack kill -s SIGNAL STACK SERVICE"
     return _OF_SERVICES.get(words[0], "")
 
 

@@ -152,8 +152,8 @@ class _Prefixes:
     Names are padded to the longest one so far, and have different colours on a terminal.
     """
 
-    def __init__(self) -> None:
-        self._coloured = sys.stdout.isatty() and "NO_COLOR" not in os.environ
+    def __init__(self, *, colours: bool = True) -> None:
+        self._coloured = colours and sys.stdout.isatty() and "NO_COLOR" not in os.environ
         self._colours: dict[str, str] = {}
         self._width = 0
 
@@ -165,7 +165,12 @@ class _Prefixes:
 
 
 def show_logs(
-    client: Client, refs: tuple[str, ...], query: LogQuery, name: TaskNameCache | None
+    client: Client,
+    refs: tuple[str, ...],
+    query: LogQuery,
+    name: TaskNameCache | None,
+    *,
+    colours: bool = True,
 ) -> None:
     """Print the logs of services or tasks.
 
@@ -217,7 +222,7 @@ def show_logs(
 
     logs = [read(ref, log) for ref, log in zip(refs, found, strict=True)]
     exit_on_broken_pipe()
-    prefixes = _Prefixes()
+    prefixes = _Prefixes(colours=colours)
     # As in Compose, `stack logs | grep` gets all lines. Redirections still separate the streams.
     is_merged = bool(name and name.stack) and _is_piped()
     for line in _as_they_arrive(logs) if query.follow else _by_time(heapq.merge(*logs)):

@@ -13,6 +13,8 @@ from common.compose.container_spec import Spec, convert_container, drop_empty_va
 from common.compose.error_collector import Keys
 from common.compose.ports import parse_ports
 from common.compose.section_reader import Section
+from common.compose.stack_labels import RESTART_WITH
+from common.compose.start_order import restarting_dependencies
 from common.docker import value_syntax
 from common.errors import Invalid
 from common.model import extension_labels
@@ -169,6 +171,8 @@ def _labels(deploy: Section, section: Section, depends_on: Mapping[str, str]) ->
         dependencies = [f"{service}:{condition}" for service, condition in depends_on.items()]
         own = found.get(extension_labels.DEPENDS_ON)
         found[extension_labels.DEPENDS_ON] = ",".join([own, *dependencies] if own else dependencies)
+        if restarting := restarting_dependencies(section, depends_on):
+            found[RESTART_WITH] = ",".join(restarting)
     if section.get_bool("privileged"):
         found[extension_labels.PRIVILEGED] = "on"
     if devices := [_device(section, item, keys) for item, keys in section.list_items("devices")]:

@@ -32,6 +32,7 @@ _KEYS_OF_LABELS = {
     extension_labels.DEPENDS_ON: "depends_on",
     extension_labels.DEVICES: "devices",
     extension_labels.SOURCES: "build",
+    stack_labels.RESTART_WITH: "depends_on",
     stack_labels.PULL_POLICY: "pull_policy",
     stack_labels.PULLED_AT: "pull_policy",
 }

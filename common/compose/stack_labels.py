@@ -8,6 +8,7 @@ from typing import Literal
 import msgspec
 
 from common.errors import Invalid
+from common.model.extension_labels import STACK
 
 PATHS = "shoal.paths"  # a MountDecision for each relative path
 # On a stack: the SERVICE.KEY that keep the earlier reading. Without this label, any may.
@@ -19,6 +20,7 @@ PULL_POLICY = "x-shoal.pull_policy"  # NEVER_PULL: nodes ask no registry for the
 NEVER_PULL = "never"
 PULLED_AT = "x-shoal.pulled_at"  # when a deployment has taken the image from its registry
 NO_NETWORK = "x-shoal.no_network"  # on a service that `network_mode: none` has cut off
+RESTART_WITH = "x-shoal.restart_with"  # on a service: its dependencies with `restart: true`
 NAME_MAX = 63  # of a volume or secret
 
 
@@ -47,6 +49,12 @@ def decode_mount_decisions(labels: Mapping[str, str]) -> dict[str, MountDecision
         return msgspec.json.decode(labels.get(PATHS, "{}"), type=dict[str, MountDecision])
     except (msgspec.DecodeError, RecursionError) as error:
         raise Invalid(f"the stack's label {PATHS}: {error}; use a newer shoal command") from error
+
+
+def restart_triggers(labels: Mapping[str, str]) -> list[str]:
+    """Return the full names of the services with which a service with `labels` restarts."""
+    names = filter(None, labels.get(RESTART_WITH, "").split(","))
+    return [f"{labels.get(STACK, '')}_{name}" for name in names]
 
 
 def unique_name_for_path(stack: str, path: str, end: str = "") -> str:

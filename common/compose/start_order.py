@@ -28,6 +28,12 @@ def start_order(services: Mapping[str, Section]) -> Order:
     return order
 
 
+def restarting_dependencies(section: Section, depends_on: Mapping[str, str]) -> list[str]:
+    """Return those of a service's dependencies `depends_on` that have `restart: true`."""
+    written = section.sections("depends_on")
+    return sorted(name for name in depends_on if written[name].get_bool("restart"))
+
+
 def _dependencies(
     section: Section, services: Mapping[str, Section], idle: set[str]
 ) -> dict[str, str]:
@@ -35,10 +41,7 @@ def _dependencies(
     for name, each in section.sections("depends_on").items():
         condition = each.get_choice("condition", tuple(CONDITIONS)) or "service_started"
         required = each.get_bool("required")
-        if each.get_bool("restart"):
-            each.add_verbose_note(
-                "restart", "is left out: a service keeps running when another one restarts"
-            )
+        each.get_bool("restart")  # checked here, also for a dependency that is ignored
         each.report_unknown_keys()
         if name in idle:
             each.problems.add_verbose_note(each.keys, "is not waited for, as it has no replicas")

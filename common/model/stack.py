@@ -127,3 +127,4 @@ class StackObjectChange(Model, frozen=True, kw_only=True):
     changed: tuple[str, ...] = ()
     keys: tuple[str, ...] | None = None  # `changed`, in the words of compose files
     title: str = ""  # of a secret that has files of the project: their path
+    restarts_with: tuple[str, ...] = ()  # see manager/deployments/dependent_restarts.py

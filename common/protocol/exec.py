@@ -50,6 +50,12 @@ class BackupDownload(msgspec.Struct, frozen=True, tag="backup-download"):
     path: str
 
 
+class Signal(msgspec.Struct, frozen=True, tag="signal"):
+    """The container's first process gets this signal. There is no input or output."""
+
+    number: int
+
+
 Transfer = Download | Upload | Tunnel
 
 
@@ -72,7 +78,7 @@ class ExecRequest(msgspec.Struct, frozen=True, kw_only=True, tag="exec"):
     privileged: bool = False
     size: tuple[int, int] | None = None  # rows and columns of the terminal
     # What the agent does itself, instead of a command
-    transfer: Transfer | BackupDownload | None = None
+    transfer: Transfer | BackupDownload | Signal | None = None
 
     @property
     def max_chunk_size(self) -> int:

@@ -168,8 +168,17 @@ def apply_specs(
         ):
             stacks.remove_stack_object(tx, part)
     is_rollback = bool(deployment.rollback_to)
+    restarting = {part.name for part in desired.parts if part.restarts_with}
     written = {
-        step.name: _put(tx, ids, step, specs[step.name], now, is_rollback=is_rollback)
+        step.name: _put(
+            tx,
+            ids,
+            step,
+            specs[step.name],
+            now,
+            is_rollback=is_rollback,
+            restarts=step.name in restarting,
+        )
         for step in due
     }
     service_conflicts.check_no_conflicts(tx, *written.values())
@@ -193,6 +202,7 @@ def _put(
     now: dt.datetime,
     *,
     is_rollback: bool,
+    restarts: bool,
 ) -> Service:
     old = tx.get(Service, step.service_id)
     # As `docker compose up` does, start again what has failed for good.
@@ -201,7 +211,7 @@ def _put(
         and (not step.is_changed or matches_task_spec(tx, old, spec))
         and _has_failed(tx, replace(old, stopped_at=None) if step.starts else old, now)
     )
-    service = stacks.put_service(tx, ids, spec, old, now, step.auth, force=force)
+    service = stacks.put_service(tx, ids, spec, old, now, step.auth, force=force or restarts)
     if step.starts:
         service = stack_stop.start_service(tx, service)
     elif old is None and is_rollback:
@@ -216,6 +226,13 @@ def _put(
         return skip_job(tx, service)
     is_unchanged = old is not None and old.spec == service.spec
     return rerun_job(tx, service, now) if step.is_one_time and is_unchanged else service
+
+
+def rehearse_restarts(copy: Tx, ids: IdGenerator, parts: StackChanges) -> None:
+    """Restart the services that `parts` name for that, so that a plan shows their new tasks."""
+    for part in parts:
+        if part.restarts_with and (service := copy.get(Service, part.id)) is not None:
+            stacks.put_service(copy, ids, service.spec, service, copy.now, None, force=True)
 
 
 def apply_registry_auth(tx: Tx, deployment: Deployment, asked: StackSpec) -> Deployment:

@@ -54,6 +54,7 @@ from manager.audit.change_recorder import record_changes
 from manager.deployments import (
     contents,
     data_losses,
+    dependent_restarts,
     expiry,
     failure_cleanup,
     file_conflicts,
@@ -398,7 +399,11 @@ class Deployments:
         for one in copy.find(Deployment, stack=spec.name):
             if one.state == RUNNING:
                 copy.put(replace(one, state=OVERTAKEN))
-        return self._stacks.write_objects(copy, spec, prune=prune)
+        before = {service.id: service for service in stack_objects(copy, spec.name, Service)}
+        parts = self._stacks.write_objects(copy, spec, prune=prune)
+        parts = dependent_restarts.with_restarts(copy, spec.name, before, parts)
+        deployment_steps.rehearse_restarts(copy, self._ids, parts)
+        return parts
 
     def _begin(
         self,

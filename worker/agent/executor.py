@@ -27,7 +27,7 @@ from common.model.task import PortConfig, PortStatus, Task
 from common.model.task_template import estimate_render_cost
 from common.protocol.api_socket import SOCKET
 from common.protocol.dispatcher import LogLine, LogRequest
-from common.protocol.exec import BackupDownload, ExecRequest
+from common.protocol.exec import BackupDownload, ExecRequest, Signal
 from common.protocol.task_usage import TaskUsage
 from common.volumes.image_settings import telling_variables
 from common.waiting import at_most
@@ -552,6 +552,9 @@ class EngineExecutor:
         if isinstance(request.transfer, BackupDownload):
             assert self._download is not None
             return self._download(request.transfer)
+        if isinstance(request.transfer, Signal):
+            await self._engine.kill(self._must_find(request.task_id), str(request.transfer.number))
+            return _EngineProcess(self._engine, "", NullStdio(()), detached=True)
         if request.transfer is not None:
             container = self._engine.find(self._must_find(request.task_id))
             return start_copy_or_forward(self._engine.files, container, request.transfer)

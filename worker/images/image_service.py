@@ -17,14 +17,19 @@ from common.docker.image_reference import (
     is_shared_image,
     parse,
 )
-from common.errors import Conflict, Invalid, NotFound, ShoalError, Unavailable
+from common.errors import Conflict, Invalid, NotFound, ShoalError
 from common.model.image import RegistryAuth
 from common.protocol.layer_peers import ImageOffer, ImageOfferRequest, ImagePeer
-from common.reason_codes import Reason
 from common.volumes.image_settings import ImageSettings
 from worker.images.catalog import AGAIN, Events, ImageCatalog, explain_missing_files
 from worker.images.load_and_save import ImageArchives
-from worker.images.registry.digest_resolver import ImageResolver, ResolvedImage, declared_settings
+from worker.images.registry.digest_resolver import (
+    ImageResolver,
+    ResolvedImage,
+    current_digest,
+    declared_settings,
+    lookup_deadline,
+)
 from worker.images.registry.peer_layer_fetcher import Ask, LayerPeers
 from worker.images.registry.pull import Puller
 from worker.images.registry.push import Pusher
@@ -476,14 +481,14 @@ class ImageService:
         Raises NotFound, Forbidden, Unavailable, Invalid.
         """
         reference = parse(ref)
-        try:
-            async with asyncio.timeout(_LOOKUP_S):
-                return await self._resolver.resolve(await self._source(reference, auth), reference)
-        except TimeoutError as error:
-            raise Unavailable(
-                f"cannot reach registry {reference.host}: it does not answer in time",
-                reason=Reason.REGISTRY_UNREACHABLE,
-            ) from error
+        async with lookup_deadline(reference, _LOOKUP_S):
+            return await self._resolver.resolve(await self._source(reference, auth), reference)
+
+    async def resolve_digest(self, ref: str, auth: RegistryAuth | None) -> str:
+        """Return only the digest of `resolve`, which Docker Hub does not count as a pull."""
+        reference = parse(ref)
+        async with lookup_deadline(reference, _LOOKUP_S):
+            return await current_digest(await self._source(reference, auth), reference)
 
     async def declared_settings(self, ref: str, auth: RegistryAuth | None) -> ImageSettings:
         """Return what an image says of its data, without pulling it. Raises as `resolve` does."""

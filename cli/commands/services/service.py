@@ -93,19 +93,23 @@ def format_ports(ports: list[tuple[int, int, str]]) -> str:
     return ", ".join(texts)
 
 
+def ingress_ports(service: Service) -> str:
+    """Return the ports that a service publishes on all nodes."""
+    return format_ports(
+        [
+            (port.get("PublishedPort", 0), port.get("TargetPort", 0), port["Protocol"])
+            for port in (service.get("Endpoint") or {}).get("Ports") or ()
+            if port["PublishMode"] == "ingress"
+        ]
+    )
+
+
 def _row(item: Service) -> tuple[str, ...]:
-    ports = (item.get("Endpoint") or {}).get("Ports") or []
     return (
         fmt.short_id(item["ID"]),
         item["Spec"]["Name"],
         mode_name(item["Spec"]["Mode"]),
         format_replicas(item),
         short_image_name(item["Spec"]["TaskTemplate"].get("ContainerSpec", {}).get("Image", "")),
-        format_ports(
-            [
-                (port.get("PublishedPort", 0), port.get("TargetPort", 0), port["Protocol"])
-                for port in ports
-                if port["PublishMode"] == "ingress"
-            ]
-        ),
+        ingress_ports(item),
     )

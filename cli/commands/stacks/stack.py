@@ -18,13 +18,14 @@ from cli.commands.stacks.stack_deployments import (
     history,
     rollback,
 )
+from cli.commands.stacks.stack_name import optional_stack_argument
 from cli.flags import flag_types
+from cli.flags.compose_flags import ignored_flags
 from cli.output import format as fmt
 from cli.output.command_helpers import for_each_ref, list_options, pass_client
 from cli.output.logs import log_options
 from cli.output.service_logs import LogQuery, TaskNameCache, show_logs
 from cli.output.timestamps import format_timestamp
-from cli.output.views.tasks import show_tasks, task_list_options
 from common.model import extension_labels
 
 if TYPE_CHECKING:
@@ -34,9 +35,12 @@ _COMMANDS = {
     "cp": "stacks.stack_cp",
     "exec": "stacks.stack_exec:exec_in_stack",
     "inspect": "stacks.stack_inspect",
+    "kill": "stacks.stack_kill",
+    "outdated": "stacks.stack_outdated",
+    "ps": "stacks.stack_ps",
     "port-forward": "stacks.stack_port_forward:port_forward",
     "reset-password": "stacks.stack_passwords:reset_password",
-    "restart": "stacks.stack_exec",
+    "restart": "stacks.stack_restart",
     "start": "stacks.stack_stop",
     "stop": "stacks.stack_stop",
     "env": "stacks.stack_env",
@@ -58,6 +62,7 @@ stack.add_command(rollback)
 @stack.command("config")
 @file_options
 @verbose_option
+@click.option("-q", "--quiet", is_flag=True, help="Only check the files; do not print them.")
 @click.argument("name", metavar="[STACK]", required=False)
 @pass_client
 def show_config(
@@ -66,6 +71,7 @@ def show_config(
     env_files: tuple[str, ...],
     profiles: tuple[str, ...],
     verbose: bool,
+    quiet: bool,
     name: str | None,
 ) -> None:
     """Print the compose files, merged and with variables replaced.
@@ -77,7 +83,8 @@ def show_config(
         from cli.deploy.remembered_options import GivenOptions
 
         given = GivenOptions(files, env_files, profiles)
-        click.echo(render_files(name, given, verbose=verbose), nl=False)
+        text = render_files(name, given, verbose=verbose)
+        click.echo("" if quiet else text, nl=False)
         return
     found = client.get(f"/shoal/stacks/{name}")
     if not found.get("Source"):
@@ -85,11 +92,12 @@ def show_config(
             f"stack {name} was deployed by another client, which did not store its file in the "
             "cluster; name the file with --file"
         )
-    click.echo(found["Source"], nl=False)
+    click.echo("" if quiet else found["Source"], nl=False)
 
 
 @stack.command("ls")
 @list_options
+@ignored_flags("-a", "--all")
 @pass_client
 def list_stacks(client: Client, wanted: tuple[str, ...], quiet: bool, output: str) -> None:
     """List the stacks, including those of `docker stack deploy`."""
@@ -109,7 +117,7 @@ def list_stacks(client: Client, wanted: tuple[str, ...], quiet: bool, output: st
 
 @stack.command()
 @list_options
-@click.argument("name", metavar="STACK")
+@optional_stack_argument("name")
 @pass_client
 def services(client: Client, wanted: tuple[str, ...], quiet: bool, output: str, name: str) -> None:
     """List the services of a stack."""
@@ -117,25 +125,26 @@ def services(client: Client, wanted: tuple[str, ...], quiet: bool, output: str, 
 
 
 @stack.command()
-@task_list_options
-@click.argument("name", metavar="STACK")
-@pass_client
-def ps(client: Client, /, wanted: tuple[str, ...], name: str, **choices: Any) -> None:
-    """List the tasks of a stack."""
-    ids = [item["ID"] for item in _services(client, name)]
-    filters = {**(flag_types.parse_filters(wanted) or {}), "service": ids}
-    tasks = client.get("/tasks", filters=filters) if ids else []  # an empty filter matches all
-    show_tasks(client, tasks, **choices)
-
-
-@stack.command()
 @log_options
-@click.option("--raw", is_flag=True, help="Print the lines without the names of their tasks.")
-@click.argument("name", metavar="STACK")
+@click.option(
+    "--raw",
+    "--no-log-prefix",
+    "raw",
+    is_flag=True,
+    help="Print the lines without the names of their tasks.",
+)
+@click.option("--no-color", is_flag=True, help="Print the names without colours.")
+@optional_stack_argument("name")
 @click.argument("services", metavar="[SERVICE]...", nargs=-1)
 @pass_client
 def logs(
-    client: Client, /, name: str, services: tuple[str, ...], raw: bool, **choices: Any
+    client: Client,
+    /,
+    name: str,
+    services: tuple[str, ...],
+    raw: bool,
+    no_color: bool,
+    **choices: Any,
 ) -> None:
     """Show the output of a stack's services.
 
@@ -155,7 +164,8 @@ def logs(
             known = ", ".join(each.removeprefix(f"{name}_") for each in there)
             raise CliError(f"stack {name} has no service {service}; it has {known}")
     names = TaskNameCache(client, no_task_ids=True, stack=name)
-    show_logs(client, tuple(wanted or logged or there), LogQuery(**choices), None if raw else names)
+    refs = tuple(wanted or logged or there)
+    show_logs(client, refs, LogQuery(**choices), None if raw else names, colours=not no_color)
 
 
 @stack.command("rm")

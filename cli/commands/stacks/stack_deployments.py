@@ -15,6 +15,7 @@ import click
 from cli.client.client import Client
 from cli.client.errors import CliError, MalformedResponse
 from cli.commands.stacks.compose_options import accept_option
+from cli.commands.stacks.stack_name import optional_stack_argument
 from cli.flags.flag_types import DURATION
 from cli.flags.option_groups import combine_options
 from cli.output import format as fmt
@@ -258,7 +259,7 @@ def _show_end(
     metavar="table|json|TEMPLATE",
     help="Print a table, one JSON object for each deployment, or a Go template (default: table).",
 )
-@click.argument("name", metavar="STACK")
+@optional_stack_argument("name")
 @click.argument("number", metavar="[NUMBER]", type=click.IntRange(min=1), required=False)
 @pass_client
 def history(client: Client, style: str, name: str, number: int | None) -> None:

@@ -19,6 +19,7 @@ from cli.commands.stacks.stack_deployments import (
     git_user_name,
     waiting_options,
 )
+from cli.commands.stacks.stack_name import optional_stack_argument
 from cli.deploy import consent, preflight, variable_change
 from cli.deploy.shown_notes import earlier_digests
 from cli.deploy.stored_project import load_stored_project
@@ -74,7 +75,7 @@ def env() -> None:
     metavar="table|json|TEMPLATE",
     help="Print a table, one JSON object for each variable, or a Go template (default: table).",
 )
-@_stack_argument
+@optional_stack_argument("stack")
 @pass_client
 def list_variables(client: Client, quiet: bool, style: str, stack: str) -> None:
     """List the variables of a stack, without their values."""
@@ -115,7 +116,7 @@ def get_variable(client: Client, file: str | None, stack: str, name: str) -> Non
 
 @env.command("export")
 @_file_option
-@_stack_argument
+@optional_stack_argument("stack")
 @pass_client
 def export_variables(client: Client, file: str | None, stack: str) -> None:
     """Print all variables and values, as a file for --env-file."""

@@ -8,6 +8,7 @@ import click
 
 from cli.client.client import Client
 from cli.client.errors import ApiError, CliError
+from cli.commands.stacks.stack_name import project_stack
 from cli.output.command_helpers import inspect_each, pass_client, text_format_option
 from cli.output.views.stack_decisions import format_decisions
 from common.reason_codes import Reason
@@ -15,7 +16,7 @@ from common.reason_codes import Reason
 
 @click.command()
 @text_format_option("-f")
-@click.argument("names", metavar="STACK...", nargs=-1, required=True)
+@click.argument("names", metavar="[STACK]...", nargs=-1)
 @pass_client
 def inspect(client: Client, output: str, names: tuple[str, ...]) -> None:
     """Show what a stack remembers, and what Shoal has guessed.
@@ -23,6 +24,7 @@ def inspect(client: Client, output: str, names: tuple[str, ...]) -> None:
     Each line has its source, and what overrides it: a flag of `stack deploy`, a key or label in the
     compose file, or a command. The values of variables and secrets are never shown.
     """
+    names = names or (project_stack(),)
     client.require_shoal_daemon()
     find = functools.partial(_fetch, client)
     if output == "text":

@@ -14,6 +14,7 @@ from cli.client.client import Client
 from cli.client.errors import CliError, MalformedResponse
 from cli.client.terminal import forward_resizes, raw_terminal, relay_terminal
 from cli.flags import flag_types
+from cli.flags.compose_flags import ignored_flags
 from cli.output.command_helpers import pass_client
 
 _LOST = (
@@ -23,7 +24,7 @@ _LOST = (
 
 
 @click.command("run", context_settings={"allow_interspersed_args": False})
-@click.option("-T", "--no-tty", is_flag=True, help="Give the command no terminal.")
+@click.option("-T", "--no-tty", "--no-TTY", is_flag=True, help="Give the command no terminal.")
 @click.option(
     "-e",
     "--env",
@@ -48,6 +49,8 @@ _LOST = (
 @click.option(
     "--entrypoint", metavar="COMMAND", help="Replace the entrypoint ('': run without one)."
 )
+@ignored_flags("--rm", "-i", "--interactive", "-t", "--tty", "--no-deps", "--quiet-pull")
+@ignored_flags("--remove-orphans")
 @click.argument("stack")
 @click.argument("service")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)

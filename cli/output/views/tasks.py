@@ -2,22 +2,32 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from cli.client.client import Client
 from cli.client.errors import ApiError
+from cli.client.status_reasons import task_reason_code
 from cli.flags.option_groups import combine_options
 from cli.flags.resolve_image import short_image_name
 from cli.output import format as fmt
 from cli.output.command_helpers import list_options
+from common.reason_codes import Reason
 
 if TYPE_CHECKING:
     from cli.client.api_types import Task
 
 _HEADINGS = ("ID", "NAME", "IMAGE", "NODE", "DESIRED STATE", "CURRENT STATE", "ERROR", "PORTS")
 _ON_ITS_NODE = ("assigned", "accepted", "preparing", "ready", "starting", "running")
+_HEALTH = {
+    Reason.HEALTHY: "healthy",
+    Reason.FAILING_CHECK: "unhealthy",
+    Reason.NEVER_HEALTHY: "unhealthy",
+    Reason.CHECK_IGNORED: "ignored",
+    Reason.RESTARTING: "starting",
+}
 _ERROR_WIDTH = 400  # number of characters of an error to show without --no-trunc
 
 
@@ -39,10 +49,12 @@ def show_tasks(
     output: str,
     no_trunc: bool = False,
     no_resolve: bool = False,
+    service_ports: Mapping[str, str] | None = None,
 ) -> None:
     """Print a list of tasks, grouped by slot.
 
     The newest task of a slot comes first. The slot's earlier tasks are indented below it.
+    With `service_ports`, the ports on all nodes by service id, the list has these and the health.
     """
     services, nodes = {}, {}
     found = _all(client, "/nodes")
@@ -58,7 +70,26 @@ def show_tasks(
         shown = f" \\_ {name}" if name == above and output.startswith("table") else name
         rows.append(_row(task, shown, nodes, down, no_trunc))
         above = name
-    fmt.show_list(_HEADINGS, rows, tasks, quiet=quiet, output=output, whole=no_trunc)
+    headings: tuple[str, ...] = _HEADINGS
+    objects: list[Any] = list(tasks)
+    if service_ports is not None:
+        headings += ("HEALTH",)
+        for place, task in enumerate(tasks):
+            *cells, own_ports = rows[place]
+            health, published = "", ""
+            if task["Status"]["State"] in ("starting", "running") and task["NodeID"] not in down:
+                health = _health(task)
+                published = ", ".join(filter(None, (service_ports[task["ServiceID"]], own_ports)))
+            # In templates, .Ports keeps Docker's meaning.
+            rows[place] = (*cells, published if output == "table" else own_ports, health)
+            objects[place] = {**task, "Health": health, "Published": published}
+    fmt.show_list(headings, rows, objects, quiet=quiet, output=output, whole=no_trunc)
+
+
+def _health(task: Task) -> str:
+    """Return the health of a started task, or "" if it runs without a check."""
+    otherwise = "starting" if task["Status"]["State"] == "starting" else ""
+    return _HEALTH.get(task_reason_code(task), otherwise)
 
 
 def task_slot(task: Task) -> int:

@@ -43,6 +43,7 @@ _DEPLOY = """
     POST /services/{id}/copy-from, POST /services/{id}/copy-to, POST /services/{id}/port-forward,
     POST /containers/{id}/exec, POST /exec/{id}/start, POST /exec/{id}/resize, GET /exec/{id}/json,
     POST /shoal/verdict, POST /auth, GET /distribution/{name:.+}/json,
+    GET /distribution/{name:.+}/digest, POST /services/{id}/kill,
     GET /shoal/build-context,
     POST /build, POST /session, POST /shoal/images/share, DELETE /shoal/volumes/{name},
     DELETE /volumes/{name}, POST /shoal/backups/run, POST /shoal/backups/check,

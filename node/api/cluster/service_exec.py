@@ -26,6 +26,7 @@ from common.wire.flow_control import with_flow_control
 from common.wire.message_stream import Stream, StreamClosed
 from node.api.cluster.copy_and_port_forward import CopyAndForwardRoutes
 from node.api.cluster.leader_routing import WRITE_WAIT_S, require_manager
+from node.api.cluster.service_signals import SignalRoutes
 from node.api.cluster.services import leading_manager
 from node.api.containers.containers import terminal_size
 from node.api.containers.exec import ExecStart
@@ -55,6 +56,7 @@ class ServiceExecRoutes:
             Route("POST", "/shoal/exec/{id}/resize", self.resize, on_leader=True),
             Route("GET", "/shoal/exec/{id}/json", self.inspect, on_leader=True),
             *CopyAndForwardRoutes(self._daemon).routes(),
+            *SignalRoutes(self._daemon).routes(),
         ]
 
     async def create(self, request: web.Request) -> web.StreamResponse:

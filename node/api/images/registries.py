@@ -32,6 +32,7 @@ class RegistryRoutes:
             Route("POST", "/auth", self.login),
             Route("GET", "/images/search", self.search),
             Route("GET", "/distribution/{name:.+}/json", self.inspect_distribution),
+            Route("GET", "/distribution/{name:.+}/digest", self.look_up_digest),
             Route("POST", "/images/{name:.+}/push", self.push),
         ]
 
@@ -66,6 +67,14 @@ class RegistryRoutes:
                 "Platforms": found.platforms,
             }
         )
+
+    async def look_up_digest(self, request: web.Request) -> web.StreamResponse:
+        """Return only the digest of a tag, which costs no pull. Docker's API has no such route."""
+        name = request.match_info["name"]
+        if is_shared_image(name):
+            raise Invalid(f"{name} is an image of the cluster; name one in a registry")
+        digest = await self._daemon.images.resolve_digest(name, params.registry_auth(request))
+        return json_response({"Digest": digest})
 
     async def push(self, request: web.Request) -> web.StreamResponse:
         params.reject_unsupported(request, "platform")

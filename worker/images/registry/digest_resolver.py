@@ -3,10 +3,15 @@
 So all tasks of a service use the same image, even if the name refers to another image later.
 """
 
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
 import msgspec
 
 from common.docker.image_reference import Reference
-from common.errors import Invalid
+from common.errors import Invalid, Unavailable
+from common.reason_codes import Reason
 from common.volumes.image_settings import ImageSettings, telling_variables
 from worker.images.registry.repository import ImageSource
 from worker.images.store import manifest as manifests
@@ -50,6 +55,25 @@ class ImageResolver:
             del self._known[next(iter(self._known))]
         self._known[found.digest] = found
         return found
+
+
+@contextlib.asynccontextmanager
+async def lookup_deadline(reference: Reference, seconds: float) -> AsyncIterator[None]:
+    """Raise Unavailable if the block takes longer than `seconds`."""
+    try:
+        async with asyncio.timeout(seconds):
+            yield
+    except TimeoutError as error:
+        raise Unavailable(
+            f"cannot reach registry {reference.host}: it does not answer in time",
+            reason=Reason.REGISTRY_UNREACHABLE,
+        ) from error
+
+
+async def current_digest(repository: ImageSource, reference: Reference) -> str:
+    """Return the digest of a name. Only if HEAD gives none, read the manifest or its error."""
+    target = reference.digest_or_tag
+    return await repository.resolve_digest(target) or (await repository.manifest(target))[0]
 
 
 async def declared_settings(repository: ImageSource, reference: Reference) -> ImageSettings:

@@ -29,7 +29,7 @@ from cli.main import shoal
         ("stack deploy acme compose.yaml", "shoal stack deploy -f compose.yaml acme"),
         ("stack deploy a.yml", "shoal stack deploy -f a.yml STACK"),
         ("compose logs -f", "shoal stack logs STACK"),
-        ("compose start web", "shoal service scale STACK_SERVICE=1"),
+        ("compose start web", "shoal stack start STACK [SERVICE]"),
         ("docker ps -a", "shoal ps -a"),
         ("docker compose down", "shoal stack rm STACK"),
         ("buildx build --push .", "shoal build -t NAME ."),

@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.real_time, pytest.mark.filterwarnings("ignore::Depreca
 
 ROUNDS = 12  # random requests for each route; runs by hand may use thousands
 # these routes need a running manager, which this test has not, or a registry
-LIVE = ("/metrics", "/shoal/usage", "/distribution/{name}/json")
+LIVE = ("/metrics", "/shoal/usage", "/distribution/{name}/json", "/distribution/{name}/digest")
 
 
 @pytest.fixture

@@ -1,0 +1,82 @@
+"""Follows `restart: true` in `depends_on`: new tasks of a dependency mean new ones for its users.
+
+As in Compose, a deployment restarts only the direct dependents, and a crash restarts nothing.
+"""
+
+from collections.abc import Mapping, Sequence
+
+from msgspec.structs import replace
+
+from common.compose.stack_labels import restart_triggers
+from common.model.node import Node
+from common.model.service import Service
+from common.model.stack import StackObjectChange
+from common.model.task import Task
+from manager.deployments import contents, history
+from manager.specs.outdated_tasks import is_task_outdated
+from manager.store.view import View
+
+
+def with_restarts(
+    after: View, stack: str, before: Mapping[str, Service], parts: Sequence[StackObjectChange]
+) -> tuple[StackObjectChange, ...]:
+    """Return the `parts` of a rehearsal, with `restarts_with` for each service that is due.
+
+    `after` has the new specs and the old tasks. `before` has the old services, by their ids.
+    """
+    pairs = {
+        part.name: (before[part.id], new)
+        for part in parts
+        if part.kind == "service" and part.action != "remove" and part.id in before
+        if (new := after.get(Service, part.id)) is not None
+    }
+
+    def extend(part: StackObjectChange) -> StackObjectChange:
+        if part.kind != "service" or part.name not in pairs:
+            return part
+        service = pairs[part.name][1]
+        triggers = restart_triggers(service.spec.labels)
+        if not triggers or service.spec.mode.is_job or not _current_tasks(after, service):
+            return part
+        owed = _owed_restarts(after, stack, part.name)
+        causes = tuple(
+            name
+            for name in triggers
+            if name in owed or (name in pairs and _is_replaced(after, *pairs[name]))
+        )
+        if not causes:
+            return part
+        text = f"restarts with {', '.join(causes)}"
+        return replace(
+            part,
+            action="update",
+            changed=(*part.changed, text),
+            keys=(*part.keys, text) if part.keys else None,
+            restarts_with=causes,
+        )
+
+    return tuple(map(extend, parts))
+
+
+def _is_replaced(view: View, old: Service, new: Service) -> bool:
+    return not _current_tasks(view, old) <= _current_tasks(view, new)
+
+
+def _current_tasks(view: View, service: Service) -> set[str]:
+    """Return the ids of the started tasks that match the spec of `service`."""
+    return {
+        task.id
+        for task in view.find(Task, service_id=service.id)
+        if (task.desired_state.to_run or service.spec.mode.is_job) and not task.waits_for
+        if not is_task_outdated(service, task, view.get(Node, task.node_id))
+    }
+
+
+def _owed_restarts(view: View, stack: str, name: str) -> set[str]:
+    """Return the dependencies that the last deployment has replaced without getting to `name`."""
+    for latest in history.list_deployments(view, stack)[:1]:
+        held = {step.name for step in latest.steps if step.is_pending}
+        if name in held:
+            parts = (part for part in contents.unpack(latest).parts if part.name == name)
+            return {cause for part in parts for cause in part.restarts_with} - held
+    return set()
