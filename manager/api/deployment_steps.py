@@ -42,7 +42,7 @@ def plan_steps(
     latest: Deployment | None,
     *,
     runs: bool,
-    start: Collection[str] = (),
+    start: bool = False,
 ) -> list[DeploymentStep]:
     """Return a step for each service in `asked`. All of them are held.
 
@@ -65,7 +65,7 @@ def plan_steps(
     }
     changing = changed | {name for step in held for name in step.awaits}
     # Stopped services take their turns like changed ones, so that none starts before a held one.
-    starting = {name for name in start if name in old and old[name].stopped_at is not None}
+    starting = {each.spec.name for each in stack_stop.find_stopped(view, asked) if start}
     changing |= {name for name in starting if not old[name].spec.mode.is_job}
     awaits = service_order.prerequisites(
         specs, old, changed=changing, runs=one_time, started=started

@@ -380,7 +380,7 @@ class Deployments:
             for part in parts:
                 if (part.kind, part.action) == ("service", "keep"):
                     deployment_steps.rerun_job(tx, tx.find(Service, name=part.name)[0], tx.now)
-        for service in stack_stop.find_stopped(tx, spec.name, request.start):
+        for service in stack_stop.find_stopped(tx, spec) if request.start else ():
             stack_stop.start_service(tx, service)
         return parts
 
@@ -666,7 +666,7 @@ def _write_for(deployment: Deployment, tx: Tx, write: Callable[[Tx], None]) -> N
 def _starts_more(view: View, latest: Deployment, request: DeploymentRequest) -> bool:
     """Say whether `request` starts a stopped service that `latest` is not about to start."""
     coming = {step.name for step in latest.steps if step.starts and latest.state == RUNNING}
-    stopped = stack_stop.find_stopped(view, latest.stack, request.start)
+    stopped = stack_stop.find_stopped(view, request.stack) if request.start else []
     return any(service.spec.name not in coming for service in stopped)
 
 

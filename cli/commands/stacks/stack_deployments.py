@@ -246,8 +246,7 @@ def _show_end(
             show_routes(routes, report_certificates(client, stack, names))
     except (CliError, OSError, MalformedResponse) as error:
         click.echo(f"WARNING: the routes and volumes cannot be shown: {error}", err=True)
-    back = f" with the specs of {deployment['RollbackTo']}" if deployment["RollbackTo"] else ""
-    click.echo(f"Deployment {deployment['Number']} of {stack} runs{back}.")
+    click.echo(output.describe_success(stack, deployment))
 
 
 @click.command()
@@ -305,6 +304,8 @@ def _changed(stack: str, deployment: Deployment) -> str:
         kind, own = part["Kind"], part["Name"].removeprefix(f"{stack}_")
         return part.get("Title") or {"service": own, "variables": kind}.get(kind, f"{kind} {own}")
 
+    if not deployment["Parts"] and any(each.get("Starts") for each in deployment["Services"]):
+        return "(started)"
     parts = sorted(deployment["Parts"], key=lambda part: part["Kind"] != "service")
     return ", ".join(dict.fromkeys(name(part) for part in parts if part["Kind"] != "network"))
 
