@@ -15,6 +15,8 @@ class DatabaseKind(NamedTuple):
     - `version_variables`: those in which that image states its version
     - `ports`: those that give the database away in an image with an unknown name
     - `marks`: each has the names, joined by "+", that show a directory to be its data
+    - `replication_signs`: texts in its image, command or variables that show a replica
+    - `variable_prefixes`: how the names of its own variables begin
     """
 
     programs: str = ""
@@ -26,7 +28,11 @@ class DatabaseKind(NamedTuple):
     version_variables: str = ""
     ports: tuple[int, ...] = ()
     marks: str = ""
+    replication_signs: str = ""
+    variable_prefixes: str = ""
 
+
+_BITNAMI_REPLICA = "replication_mode=slave replication_mode=replica _master_host="
 
 POSTGRESQL = DatabaseKind(
     "postgres postmaster pg_ctl",
@@ -37,6 +43,8 @@ POSTGRESQL = DatabaseKind(
     version_variables="PG_MAJOR",
     ports=(5432,),
     marks="PG_VERSION",
+    replication_signs=f"patroni repmgr pg_basebackup primary_conninfo {_BITNAMI_REPLICA}",
+    variable_prefixes="PG POSTGRES",
 )
 MYSQL = DatabaseKind(
     "mysqld mysqld_safe mariadbd mariadbd-safe",
@@ -50,6 +58,8 @@ MYSQL = DatabaseKind(
     version_variables="MYSQL_VERSION MARIADB_VERSION",
     ports=(3306,),
     marks="ibdata1 aria_log_control",
+    replication_signs=f"galera wsrep {_BITNAMI_REPLICA}",
+    variable_prefixes="MYSQL MARIADB",
 )
 MONGODB = DatabaseKind(
     "mongod",
@@ -60,6 +70,8 @@ MONGODB = DatabaseKind(
     version_variables="MONGO_VERSION",
     ports=(27017,),
     marks="WiredTiger",
+    replication_signs="replset replica_set",
+    variable_prefixes="MONGO",
 )
 REDIS = DatabaseKind(
     "redis-server valkey-server keydb-server",
@@ -67,6 +79,8 @@ REDIS = DatabaseKind(
     "/bitnami/redis/data /bitnami/valkey/data /bitnami/keydb/data",
     settings="--dir REDIS_DATA_DIR VALKEY_DATA_DIR KEYDB_DATA_DIR",
     ports=(6379,),
+    replication_signs=f"replicaof slaveof cluster_enabled {_BITNAMI_REPLICA}",
+    variable_prefixes="REDIS VALKEY KEYDB",
 )
 RABBITMQ = DatabaseKind(
     "rabbitmq-server",
@@ -101,10 +115,11 @@ DATABASES = (
         marks="wal+snap",
     ),
     DatabaseKind(
-        "influxd",
+        "influxd influxdb3",
         "influxdb",
         "/var/lib/influxdb2 /var/lib/influxdb /bitnami/influxdb",
-        settings="--engine-path --data-dir INFLUXD_ENGINE_PATH",
+        subcommands="serve",
+        settings="--engine-path --data-dir INFLUXD_ENGINE_PATH INFLUXDB3_DB_DIR INFLUXDB3_DATA_DIR",
     ),
     DatabaseKind("cassandra", "", "/var/lib/cassandra /bitnami/cassandra"),
     DatabaseKind("clickhouse-server", "clickhouse", "/var/lib/clickhouse /bitnami/clickhouse"),

@@ -55,11 +55,16 @@ def find_server(entrypoint: Sequence[str], args: Sequence[str]) -> ServerCommand
     words = (*entrypoint, *args)
     # An entrypoint gets the server's command as its arguments.
     for command in (words, tuple(args)):
-        if command and (database := database_of(command[0])):
+        if command and (database := database_of(command[0])) and not _is_client(command):
             return ServerCommand(database, command)
     if not any(map(_ANY_PROGRAM.search, words)):
         return None
     return _wrapped_server(words) or _wrapped_server(tuple(args))
+
+
+def _is_client(words: Sequence[str]) -> bool:
+    """InfluxDB 3 has one program for its server and its client."""
+    return posixpath.basename(words[0]) == "influxdb3" and "serve" not in words
 
 
 def is_script(words: Sequence[str]) -> bool:
@@ -87,7 +92,7 @@ def _servers(
     if database := database_of(rest[0]):
         # In `backup.sh postgres daily`, or in a file that a script writes, the word is only a name.
         is_command = len(rest) == 1 or _ARGUMENT.match(rest[1])
-        if is_command and _NO_SERVER.isdisjoint(rest):
+        if is_command and _NO_SERVER.isdisjoint(rest) and not _is_client(rest):
             yield ServerCommand(database, tuple(rest), variables, _stays(rest))
     elif posixpath.basename(rest[0]) in _SHELLS and depth < _DEPTH_MAX:
         options = (index for index, word in enumerate(rest[:-1]) if _SCRIPT_OPTION.fullmatch(word))

@@ -9,7 +9,7 @@ from common.model.caller_context import non_admin_caller
 from common.model.service import Service
 from common.model.task import ContainerSpec, Task, TaskState
 from common.model.volume import CopyState, VolumeRecord
-from common.volumes import anonymous_volumes, service_kind
+from common.volumes import anonymous_volumes, replication, service_kind
 from common.volumes.database_table import MONGODB, MYSQL, POSTGRESQL, REDIS
 from manager.queries import nodes
 from manager.specs import extensions, local_volumes
@@ -18,12 +18,6 @@ from manager.store.view import Tx, View
 from manager.volume_rules import consumers, homes, record_updates, records, sharing
 from manager.volume_rules.remedies import set_policy_remedy
 
-# In its image, command or variables, these show a server that copies its data from another one.
-_REPLICATES = re.compile(
-    r"replicaof|slaveof|replset|replica_set|replication_mode=(slave|replica)|_master_host="
-    r"|galera|wsrep|cluster.enabled|patroni|repmgr|pg_basebackup|primary_conninfo",
-    re.IGNORECASE,
-)
 _KEEPS_EACH_WRITE = re.compile(r"appendonly\W+yes")  # without it, Redis may be a cache
 
 
@@ -64,7 +58,8 @@ def _is_lone_server(service: Service) -> bool:
     kind = service_kind.classify_service(service)
     container = service.spec.task_template.container_spec or ContainerSpec()
     words = " ".join((container.image, *container.command, *container.args, *container.env))
-    if _REPLICATES.search(words) or extensions.parse_stored(service.spec).replicated:
+    is_replicating = replication.is_replicating(service.spec.name, container, kind.database)
+    if is_replicating or extensions.parse_stored(service.spec).replicated:
         return False
     if kind.database is None:
         return kind.is_database_server

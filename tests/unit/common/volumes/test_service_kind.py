@@ -262,3 +262,13 @@ def test_nothing_else_detects_databases():
             used |= names.intersection(n.value for n in nodes if isinstance(n, ast.Constant))
         found |= {(str(path.relative_to(ROOT)), name) for name in used}
     assert found == {("cli/commands/stacks/stack_passwords.py", "mysqld")}  # it starts that one
+
+
+@pytest.mark.parametrize("command", ["influxdb3 serve", "serve", "--node-id a"])
+def test_influxdb_3_has_its_data_where_its_variable_says(command):
+    found = kind(command, "influxdb:3", env=("INFLUXDB3_DATA_DIR=/srv",))
+    assert found.configured_directory == "/srv"
+
+
+def test_the_client_of_influxdb_3_is_no_database():
+    assert not kind("influxdb3 create token", "influxdb:3").is_stateful

@@ -217,6 +217,12 @@ async def test_other_new_servers_start(disks: Disks, mount, image, labels) -> No
         ("mariadb:11", "/var/lib/mysql", "--wsrep-on=ON", "", False),
         ("postgres:17", ROWS.target, "-c wal_level=replica", "", True),
         ("postgres:17", ROWS.target, "", "POSTGRESQL_REPLICATION_MODE=slave", False),
+        ("postgres:17", ROWS.target, "", "REDIS_CLUSTER_ENABLED=true REDIS_MASTER_HOST=a", True),
+        ("postgres:17", ROWS.target, "", "POSTGRES_USER=repmgr PATRONI_ENABLED=false", True),
+        ("postgres:17", ROWS.target, "", "POSTGRES_MASTER_HOST=db", True),
+        ("postgres:17", ROWS.target, "", "POSTGRES_MASTER_HOST=main", False),
+        ("mariadb:11", "/var/lib/mysql", "--wsrep-on=OFF", "", True),
+        ("mongo:8", "/data/db", "", "MONGODB_EXTRA_FLAGS=--replSet=rs0", False),
     ],
 )
 async def test_caches_and_servers_that_copy_their_data_are_scaled(
