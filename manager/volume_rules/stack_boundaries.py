@@ -3,7 +3,8 @@
 A volume with a fixed `name:` has that name in staging and in each preview. Managers cannot compare
 the files, but both stacks then have a service of the same name that writes to it. Stacks from
 different files may share a name, and a stack that already uses the volume goes on. A namesake with
-another program, and with the volume at another path, shows a different file.
+another program, and with the volume at another path, shows a different file. Blue and green stacks
+may share the volume of a service with the label `shoal.volumes: shared`.
 """
 
 import re
@@ -18,6 +19,7 @@ from common.model.caller_context import non_admin_caller
 from common.model.deployment import RUNNING, Deployment
 from common.model.extension_labels import SOURCES, STACK
 from common.model.service import Service
+from common.model.stack import Stack
 from common.model.task import Task
 from common.model.volume import VolumeCopy, VolumeRecord
 from common.volumes.anonymous_volumes import clean
@@ -63,6 +65,8 @@ def claim_volumes(tx: Tx, old: Service | None, new: Service) -> None:
         if not owner or (caller is not None and not caller.can_access_stack(owner)):
             continue
         if _exists(tx, owner):
+            if _may_share(tx, new, owner):
+                continue
             raise _refusal(stack, ForeignVolume(name, owner))
         record = records.get(tx, name)
         copies = (replace(copy, users=_without(owner, copy.users)) for copy in record.copies)
@@ -77,6 +81,8 @@ def check_inherits_nothing(view: View, service: Service) -> None:
     caller = non_admin_caller()
     for name in _defined_volumes(service):
         owner = _namesake_stack(view, service, name)
+        if consumers.allows_multiple_writers(service):  # `claim_volumes` may let it pass
+            owner = owner or _earlier_definer(view, service, name)
         if owner and (caller is None or caller.can_access_stack(owner)):
             raise _refusal(consumers.service_stack(service.spec), ForeignVolume(name, owner))
 
@@ -88,7 +94,8 @@ def foreign_volumes(
     if task is not None:
         service = replace(service, spec=replace(service.spec, task_template=task.spec))
     for name in _defined_volumes(service, task.slot if task is not None else None):
-        if owner := _earlier_user(view, service, name):
+        owner = _earlier_user(view, service, name)
+        if owner and not _may_share(view, service, owner):
             yield ForeignVolume(name, owner)
 
 
@@ -96,7 +103,8 @@ def is_kept_out(view: View, service: Service, volume: str) -> bool:
     """Whether `volume` is one of the `foreign_volumes` of `service`."""
     slot = local_volumes.first_slot_mounting(service, volume) or 0
     is_defined = volume in _defined_volumes(service, slot)
-    return is_defined and bool(_earlier_user(view, service, volume))
+    owner = _earlier_user(view, service, volume) if is_defined else ""
+    return bool(owner) and not _may_share(view, service, owner)
 
 
 def remembered_namesakes(service: Service, volume: str, copy: VolumeCopy) -> list[str]:
@@ -107,6 +115,17 @@ def remembered_namesakes(service: Service, volume: str, copy: VolumeCopy) -> lis
     own, ending = consumers.consumer_name(service), f"_{_short_name(service)}"
     found = [user for user in copy.users if user != own and user.endswith(ending)]
     return found[:_REMEMBERED_MAX] if found and volume in _defined_volumes(service) else []
+
+
+def _may_share(view: View, service: Service, owner: str) -> bool:
+    """Whether its label lets `service` use the volume of `owner`. No preview or database may."""
+    if not consumers.allows_multiple_writers(service):
+        return False
+    names = (consumers.service_stack(service.spec), owner)
+    if any(stack.expiry is not None for name in names for stack in view.find(Stack, name=name)):
+        return False
+    namesakes = view.find(Service, name=f"{owner}_{_short_name(service)}")
+    return not any(map(local_volumes.is_stateful, (service, *namesakes)))
 
 
 def _refusal(stack: str, foreign: ForeignVolume) -> Conflict:

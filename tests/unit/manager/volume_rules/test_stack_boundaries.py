@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from common.errors import Conflict
 from common.model.base import Annotations
-from common.model.extension_labels import STACK
+from common.model.extension_labels import STACK, VOLUMES
 from common.model.mounts import Mount, VolumeOptions
 from common.model.stack import Stack, StackExpiry
 from common.model.task import ContainerSpec, TaskSpec
@@ -125,3 +125,26 @@ async def test_a_volume_that_expires_remembers_its_other_users(disks: Disks, exp
     await disks.update(preview, image="app:2")
     [copy] = disks.world.store.view().get(VolumeRecord, "data").copies
     assert ("shop_job" in copy.users) == expires
+
+
+async def start_shared(disks: Disks, stack: str, image: str):
+    labels = {STACK: stack, VOLUMES: "shared"}
+    return await start(disks, f"{stack}_app", mount(stack), image, labels=labels)
+
+
+async def test_blue_and_green_share_a_volume_by_their_label_but_no_preview(disks: Disks) -> None:
+    blue = await start_shared(disks, "blue", "shop:1")
+    await store_owner(disks)
+    green = await start_shared(disks, "green", "shop:2")
+    assert disks.where(green) == disks.where(blue) != []
+    expiry = StackExpiry(created_at=LoopClock().now())
+    await disks.world.put(Stack(id="s", spec=Annotations(name="pr"), expiry=expiry))
+    with pytest.raises(Conflict, match="belongs to stack"):
+        await start_shared(disks, "pr", "shop:3")
+
+
+@pytest.mark.parametrize("image", ["postgres:17", "shoal.invalid/green_app"])
+async def test_no_label_shares_a_database_with_a_second_stack(disks: Disks, image: str) -> None:
+    await start_shared(disks, "blue", "postgres:17")
+    with pytest.raises(Conflict, match="belongs to stack blue"):
+        await start_shared(disks, "green", image)
