@@ -122,10 +122,40 @@ def wait_reasons(view: View, service: Service) -> WaitReasons:
             is_new = bool(own) and all(task.waits_for for task in own)
             text = f"the update of service {dep.name}"
             (tasks if is_new else updates).append(Cause(Reason.DEPENDENCY, text))
+    for dep, _ in _unmet_behind_jobs(view, service):
+        tasks.append(Cause(Reason.DEPENDENCY, f"service {dep.name} ({dep.condition})"))
     if not tasks and not updates:
         return NOTHING
     of_tasks, of_update = _combine(tasks), _combine([*tasks, *updates])
     return WaitReasons(of_tasks.text, of_update.text, holds_spec, of_tasks.reason, of_update.reason)
+
+
+def _unmet_behind_jobs(view: View, service: Service) -> Iterator[tuple[Dependency, Service]]:
+    """Yield what a service awaits after `stack start`, because the jobs that it needs depend on it.
+
+    A migration that is done does not run again, so it no longer holds an app back for its database.
+    """
+    seen = {service.id}
+    queue = [service]
+    while queue:
+        current = queue.pop(0)
+        for dep in extensions.parse_stored(current.spec).depends_on:
+            other = _find(view, current.spec, dep.name)
+            if other is None or other.id in seen:
+                continue
+            seen.add(other.id)
+            if other.spec.mode.is_job:
+                queue.append(other)
+            elif current is not service and not _is_met(view, other, dep):
+                if not _has_been_stopped(view, service):
+                    return
+                yield dep, other
+
+
+def _has_been_stopped(view: View, service: Service) -> bool:
+    """Whether no task of `service` was let through since `stack stop`."""
+    started = [task for task in view.find(Task, service_id=service.id) if not task.waits_for]
+    return bool(started) and max(started, key=by_age).was_stopped
 
 
 def blocking_services(view: View, service: Service) -> list[Service]:
@@ -192,9 +222,9 @@ def _has_way_back(view: View, service: Service) -> bool:
     """Whether tasks have started with an earlier spec of `service`, and others could do so."""
     if service.spec.mode.is_job or update.with_previous_spec(service, view) is None:
         return False
-    started = [task for task in view.find(Task, service_id=service.id) if not task.waits_for]
-    # A service that was changed while it was stopped has no old tasks to keep up.
-    return bool(started) and not max(started, key=by_age).was_stopped
+    if _has_been_stopped(view, service):  # it has no old tasks to keep up
+        return False
+    return any(not task.waits_for for task in view.find(Task, service_id=service.id))
 
 
 def find_unmet(view: View, service: Service) -> Iterator[tuple[Dependency, Service | None]]:
@@ -208,6 +238,7 @@ def find_unmet(view: View, service: Service) -> Iterator[tuple[Dependency, Servi
                 yield dep, found
         elif not _is_up_to_date(view, found):
             yield dep, found
+    yield from _unmet_behind_jobs(view, service)
 
 
 def has_backup_hook_succeeded(job: Service) -> bool:

@@ -17,6 +17,7 @@ class DependencyIndex:
     def __init__(self) -> None:
         self.by_name: dict[str, dict[str, None]] = {}
         self._names: dict[str, list[str]] = {}
+        self._jobs: dict[str, str] = {}  # the lower-case names of dependent jobs, by id
 
     def put(self, service: Service) -> None:
         """Add a new service to the index, or update a changed one."""
@@ -25,10 +26,13 @@ class DependencyIndex:
             return
         self.remove(service.id)
         self._names[service.id] = wanted
+        if service.spec.mode.is_job:
+            self._jobs[service.id] = service.spec.name.lower()
         for name in wanted:
             self.by_name.setdefault(name, {})[service.id] = None
 
     def remove(self, id: str) -> None:
+        self._jobs.pop(id, None)
         for name in self._names.pop(id, ()):
             del self.by_name[name][id]
             if not self.by_name[name]:
@@ -38,14 +42,24 @@ class DependencyIndex:
         """Return the ids of the services that may have to start or to wait because of `event`."""
         match event.object, event.old:
             case Service() as service, _:
-                return dict(self.by_name.get(service.spec.name.lower(), ()))
+                return self._dependents(service.spec.name)
             case Task() as task, old:
                 if isinstance(old, Task) and event.action == "update" and _alike(task, old):
                     return {}
-                return dict(self.by_name.get(task.service_annotations.name.lower(), ()))
+                return self._dependents(task.service_annotations.name)
             case Node() as node, Node() as old_node if node_is_down(node) != node_is_down(old_node):
                 return dict.fromkeys(self._names)
         return {}
+
+    def _dependents(self, name: str) -> dict[str, None]:
+        """Return the ids of the services that depend on `name`, directly or through jobs."""
+        ids: dict[str, None] = {}
+        queue = [name.lower()]
+        while queue:
+            new = [id for id in self.by_name.get(queue.pop(), ()) if id not in ids]
+            ids |= dict.fromkeys(new)
+            queue += [self._jobs[id] for id in new if id in self._jobs]
+        return ids
 
 
 def _alike(task: Task, old: Task) -> bool:

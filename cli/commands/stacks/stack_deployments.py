@@ -134,7 +134,9 @@ def follow_deployment(
     if not how.is_quiet:
         same = "Nothing differs"
         if deployment["State"] == "running":
-            same += f" in the specs; deployment {deployment['Number']} completes their rollout"
+            starts = any(service.get("Starts") for service in deployment["Services"])
+            work = "starts the stopped services" if starts else "completes their rollout"
+            same += f" in the specs; deployment {deployment['Number']} {work}"
         others = [part for part in parts if not (held and _is_service_change(part, "update"))]
         show_object_changes(others, "" if held else same, verbose=how.verbose)
     error: CliError | None = None
