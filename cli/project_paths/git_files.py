@@ -1,7 +1,7 @@
 """Asks git about the files of a project. Without a repository, it knows of none.
 
-A repository that git refuses is an error: its ignored files would look like those of the project.
-Without a git program, the index and the .gitignore files are read, but not the history.
+Without a git program, or if git refuses the repository, as it does another user's, the index and
+the .gitignore files are read, but not the history.
 """
 
 import os
@@ -37,10 +37,9 @@ class GitFiles(NamedTuple):
 
 def list_files(top: Path) -> GitFiles:
     """Return the files in `top` that git tracks or ignores. Raises Invalid."""
-    if (root := _repository_root(top)) is not None:
-        if shutil.which("git") is None:
-            return _read_without_program(GitDirectory(root), top)
-        _check_repository(root)
+    root = _repository_root(top)
+    if root is not None and (shutil.which("git") is None or _is_refused(root)):
+        return _read_without_program(GitDirectory(root), top)
     tracked = _with_directories(_paths(top, "ls-files", "-z", "--recurse-submodules"))
     ignored = _paths(
         top, "ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory"
@@ -72,12 +71,15 @@ def _repository_root(top: Path) -> Path | None:
     return next((path for path in above if _is_repository_marker(path / ".git")), None)
 
 
-def _check_repository(root: Path) -> None:
-    """Raise Invalid for a repository that git cannot read, such as another user's."""
+def _is_refused(root: Path) -> bool:
+    """Whether git does not open the repository. Raises Invalid if its index is damaged."""
     done = _call(root, "ls-files", "--", ".git")  # reads the index, and lists nothing
-    if done is not None and done.returncode != 0:
-        words = done.stderr.decode(errors="replace").strip()
-        raise Invalid(f"git cannot say which files of {root} it ignores:\n{words}")
+    if done is None or done.returncode == 0:
+        return False
+    if not _run(root, "rev-parse", "--git-dir"):
+        return True
+    words = done.stderr.decode(errors="replace").strip()
+    raise Invalid(f"git cannot say which files of {root} it ignores:\n{words}")
 
 
 def _is_repository_marker(path: Path) -> bool:

@@ -116,7 +116,7 @@ def may_persist_settings(
     Most files lack :ro for no reason, and a volume ties its services to one node. So this holds
     only for a single task that has a volume anyway. `directories`: the stack's writable ones.
     """
-    use, replicated = uses[0], uses[0].service.get("Mode", {}).get("Replicated")
+    use = uses[0]
     volumes = [one.mount for one in directories if one.service is use.service] + [
         one
         for one in container_spec(use.service)["Mounts"]
@@ -128,13 +128,28 @@ def may_persist_settings(
     is_saved = use.path.endswith(tuple(_SAVED.split())) and "etc" not in target.parts
     # Entrypoints run `chown -R` on their data directory, which fails at a read-only file.
     is_in_data = any(target.is_relative_to(one["Target"]) for one in volumes)
+    return bool(volumes) and _has_single_task(uses) and (is_saved or is_in_data)
+
+
+def may_fill_empty_file(uses: Sequence[RelativeMount]) -> bool:
+    """Whether an empty file is for a program to write, and no placeholder for settings or code.
+
+    A volume would tie several tasks to one node, so these keep their copies.
+    """
+    target = PurePosixPath(uses[0].mount["Target"])
+    is_data = target.suffix in (".txt", ".json") or not is_named_like_file(str(target))
+    is_setting = target.name.startswith(".") or not {"etc", "secrets"}.isdisjoint(target.parts)
+    return is_data and not is_setting and _has_single_task(uses)
+
+
+def _has_single_task(uses: Sequence[RelativeMount]) -> bool:
+    service = uses[0].service
+    replicated = service.get("Mode", {}).get("Replicated")
     return (
-        bool(volumes)
-        and all(one.service is use.service for one in uses)
+        all(use.service is service for use in uses)
         and replicated is not None
         and replicated.get("Replicas", 1) <= 1
-        and not use.service.get("Labels", {}).keys() & {AUTOSCALE, VOLUMES}
-        and (is_saved or is_in_data)
+        and not service.get("Labels", {}).keys() & {AUTOSCALE, VOLUMES}
     )
 
 

@@ -34,6 +34,7 @@ from cli.project_paths.relative_mounts import (
     find_relative_mounts,
     is_below_volume,
     is_copy_writable,
+    may_fill_empty_file,
     may_persist_settings,
     needs_writable_copy,
     parent_directories,
@@ -291,7 +292,7 @@ class _Paths:
             )
         local = self._local_kind(path)
         is_new = not choice and path not in self._deployed.decisions
-        if local == "file" and is_new and may_persist_settings(self._uses[path], self._directories):
+        if local == "file" and is_new and self._is_written_by_program(path):
             local = "data file"
         decision = self._decider.plan_managed_mount(path, choice, local)
         if decision.kind == "volume" and not choice:
@@ -301,6 +302,12 @@ class _Paths:
             decision = replace(decision, choice="copy")
         self._local[path] = local
         return decision
+
+    def _is_written_by_program(self, path: str) -> bool:
+        uses = self._uses[path]
+        if self._sources[path].stat().st_size == 0 and may_fill_empty_file(uses):
+            return True
+        return may_persist_settings(uses, self._directories)
 
     def _local_kind(self, path: str) -> Local:
         """Return what the checkout has at `path`; unknown if the deployed files are to stay."""

@@ -599,27 +599,31 @@ def test_on_a_windows_drive_only_programs_are_executable(team):
 
 
 @pytest.mark.parametrize("project", ["", "deploy/"])
-@pytest.mark.parametrize("fault", ["dubious ownership", "index"])
-def test_a_repository_that_git_refuses_stops_the_command(team, monkeypatch, project, fault):
+def test_a_damaged_index_stops_the_command(team, project):
     tracked = compose("./d:/d") | {"d/a": "a", ".gitignore": "local.txt\n"}
     commit(team, "ann", {project + name: text for name, text in tracked.items()})
-    if fault == "index":
-        Path(".git/index").write_text("torn")
-    else:
-        monkeypatch.setenv("GIT_TEST_ASSUME_DIFFERENT_OWNER", "1")
-        monkeypatch.setenv("GIT_CONFIG_NOSYSTEM", "1")
-        monkeypatch.setenv("LC_ALL", "C")
+    Path(".git/index").write_text("torn")
     team.enter(f"ann/{project}", {"d/local.txt": "key"})
-    assert fault in team.run(DEPLOY, fails=True)
+    assert "git cannot say" in team.run(DEPLOY, fails=True)
     assert not team.store.view().find(Stack)
 
 
+def test_a_deployed_copy_of_an_empty_file_stays_a_copy(team):
+    team.enter("ann", compose("./list.txt:/list.txt") | {"list.txt": "a"})
+    team.run(DEPLOY)
+    team.enter("ann", {"list.txt": ""})
+    team.run(DEPLOY)
+    assert [mount.kind for mount in mounts(team)] == ["copy"]
+
+
 @pytest.mark.parametrize("project", ["", "deploy/"])
-def test_without_a_git_program_ignored_files_stay_out_of_a_volume(team, monkeypatch, project):
+@pytest.mark.parametrize("fault", [("PATH", "/nowhere"), ("GIT_TEST_ASSUME_DIFFERENT_OWNER", "1")])
+def test_without_gits_help_ignored_files_stay_out_of_a_volume(team, monkeypatch, project, fault):
     tracked = {project + name: text for name, text in (compose("./d:/d") | {"d/a": "a"}).items()}
     commit(team, "ann", tracked | {".gitignore": "**/d/*\n"})
     team.enter(f"ann/{project}", {"d/local.txt": "key"})
-    monkeypatch.setenv("PATH", "/nowhere")
+    monkeypatch.setenv("GIT_CONFIG_NOSYSTEM", "1")
+    monkeypatch.setenv(*fault)
     assert "not sent (d/local.txt)" in team.run(DEPLOY, fails=True)
     assert not team.store.view().find(Stack)
     team.run(f"{DEPLOY} --path ./d=volume")

@@ -229,11 +229,16 @@ def test_a_mounted_sqlite_file_starts_empty_in_a_volume(cluster, ann):
         ("./config.php:/etc/config.php", "./data:/d", 1, False),
         ("./empty.css:/www/empty.css", "./file:/f", 2, False),
         ("./custom.env:/etc/custom.env", "./file:/f", 1, False),
+        ("./empty.css:/www/empty.css", "./file:/f", 1, False),
+        ("./custom.env:/app/.env.local", "./file:/f", 1, False),
+        ("./list.txt:/app/list.txt", "./file:/f", 1, True),
+        ("./list.txt:/app/list.txt:ro", "./file:/f", 1, False),
+        ("./list.txt:/app/list.txt", "./file:/f", 2, False),
     ],
 )
 def test_a_file_that_programs_write_is_in_a_volume(cluster, ann, mount, other, replicas, is_kept):
     write(ann, {"config.php": "c", "acme.json": "{}", "file": "f", "empty.css": ""})
-    write(ann, {"custom.env": ""})
+    write(ann, {"custom.env": "", "list.txt": ""})
     cluster.deploy(ann, mount, other, scale=replicas)
     source, target = mount.split(":")[:2]
     assert (target in cluster.mounts) == is_kept
