@@ -15,19 +15,14 @@ from common.compose.interpolation import substitute, variable_names
 from common.compose.merging import Tree
 from common.compose.project import Project
 from common.compose.section_reader import Section
+from common.compose.sensitive_names import is_release_stamp
 from common.compose.yaml_document import InterpolatedString, map_strings
 from common.errors import Invalid
 
 RELEASE = "0.7.0"  # since which stacks store `build_digests` and `build_variables`
 Digests = dict[str, dict[str, str]]  # service's key -> setting -> digest of its value
-# These arguments name a release, or serve only the build. They are no settings of a stack, and the
-# job that promotes has other values, or none.
-_OF_THE_BUILD = re.compile(
-    r"(\w+_)?(COMMIT(_ID|_HASH)?|SHA|GIT_HASH|REVISION|VCS_REF|APP_VERSION|SENTRY_RELEASE)"
-    r"|(\w+_)?BUILD_(DATE|TIME|TIMESTAMP|NUMBER|ID|VERSION)|VERSION|SOURCE_DATE_EPOCH|CACHE_?BUST"
-    r"|(NPM|GITHUB|CI_JOB|SENTRY_AUTH)_TOKEN|(HTTPS?|NO)_PROXY",
-    re.IGNORECASE,
-)
+# These serve only the build, so the job that promotes has other values, or none.
+_BUILD_ACCESS = re.compile(r"(NPM|GITHUB|CI_JOB|SENTRY_AUTH)_TOKEN|(HTTPS?|NO)_PROXY")
 
 
 def digests(stack: str, builds: Mapping[str, BuildConfig]) -> Digests:
@@ -64,12 +59,13 @@ def inferred_digests(project: Project, stored: Project) -> Digests:
 def differences(wanted: Digests, built: Digests) -> list[str]:
     """Return the settings that differ for a service, such as "build argument API_URL"."""
     pairs = (wanted[key].items() ^ built[key].items() for key in wanted.keys() & built.keys())
-    names = {name for differing in pairs for name, _ in differing}
-    return sorted(name for name in names if not _is_of_the_build(name))
+    return sorted({name for differing in pairs for name, _ in differing})
 
 
-def _is_of_the_build(setting: str) -> bool:
-    return bool(_OF_THE_BUILD.fullmatch(setting.removeprefix(_argument(""))))
+def may_differ(setting: str) -> bool:
+    """Whether a setting only names the release or serves the build, to judge by its name."""
+    name = setting.removeprefix(_argument(""))
+    return is_release_stamp(name) or bool(_BUILD_ACCESS.fullmatch(name.upper()))
 
 
 def given_variables(project: Project, built: Collection[str]) -> tuple[str, ...]:
@@ -78,9 +74,12 @@ def given_variables(project: Project, built: Collection[str]) -> tuple[str, ...]
     return tuple(sorted({use.name for use in uses if use.has_value}))
 
 
-def missing_variables(project: Project, built: Collection[str]) -> set[str]:
-    """Return the variables that such an argument lacks, and for which no default fills in."""
-    uses = _argument_variables(project, built)
+def missing_variables(project: Project, built: Collection[str], *, optional: bool) -> set[str]:
+    """Return the variables that such an argument lacks, and for which no default fills in.
+
+    The `optional` ones have an empty default, or are for an argument that `may_differ`.
+    """
+    uses = (use for use in _argument_variables(project, built) if use.is_optional == optional)
     return {use.name for use in uses if not use.has_value and not use.has_default}
 
 
@@ -88,6 +87,7 @@ class _Use(NamedTuple):
     name: str
     has_value: bool
     has_default: bool
+    is_optional: bool
 
 
 def _argument_variables(project: Project, built: Collection[str]) -> Iterator[_Use]:
@@ -101,12 +101,15 @@ def _argument_variables(project: Project, built: Collection[str]) -> Iterator[_U
             written = {str(item).partition("=")[0]: item for item in written}
         for argument, value in arguments.items():
             text = written.get(argument) if isinstance(written, dict) else None
+            is_optional = may_differ(_argument(argument))
             if value is None:
-                yield _Use(argument, bool(values.get(argument)), has_default=False)
+                has_value = bool(values.get(argument))
+                yield _Use(argument, has_value, has_default=False, is_optional=is_optional)
             elif isinstance(text, InterpolatedString):
                 for name in variable_names(text.template):
                     has_default = bool(value) and name not in text.unset
-                    yield _Use(name, bool(values.get(name)), has_default)
+                    may_be_unset = is_optional or (name not in values and name not in text.unset)
+                    yield _Use(name, bool(values.get(name)), has_default, may_be_unset)
 
 
 def _built_services(tree: Tree) -> Iterator[tuple[str, Section]]:

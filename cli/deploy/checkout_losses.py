@@ -111,10 +111,19 @@ def _emptied(checkout: Checkout, spec: Spec, built: Collection[str]) -> list[str
     return sorted({*in_specs, *_emptied_in_builds(checkout, built)})
 
 
-def _emptied_in_builds(checkout: Checkout, built: Collection[str]) -> set[str]:
+def emptied_argument_warnings(checkout: Checkout, built: Collection[str]) -> Iterator[str]:
+    """Warn of each variable that the last build had, and that this one may do without."""
+    optional = _emptied_in_builds(checkout, built, optional=True)
+    for name in sorted(optional - _emptied_in_builds(checkout, built)):
+        yield f"the last build had a value for {name}, which is empty or not set here"
+
+
+def _emptied_in_builds(
+    checkout: Checkout, built: Collection[str], *, optional: bool = False
+) -> set[str]:
     """The stored compose file has no values of build arguments, so their names are recorded."""
     before = (checkout.deployed.inputs or StackInputs()).build_variables
-    missing = build_settings.missing_variables(checkout.project, built)
+    missing = build_settings.missing_variables(checkout.project, built, optional=optional)
     return missing.intersection(before) - checkout.project.shell.keys()
 
 

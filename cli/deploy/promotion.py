@@ -231,16 +231,22 @@ def secure_shared_images(client: Client, stack: Spec, source: SourceStack) -> No
             )
 
 
-def compare_builds(project: Project, stack: PreparedStack, source: SourceStack) -> list[Loss]:
+def compare_builds(
+    project: Project, stack: PreparedStack, source: SourceStack, report: ImageReport
+) -> list[Loss]:
     """Find what a build for this stack would do otherwise, such as write in another address.
 
     `stack` gets the record of `source`, so that a promotion from it is compared with the truth.
+    `report` gets the differences that stop nothing, as even a VERSION can choose code.
     """
     built = _build_digests(project, source)
     wanted = build_settings.digests(project.name, stack.builds)
     inputs = stack.spec.get("Inputs", {})
     if inputs.get("BuildDigests"):
         inputs["BuildDigests"] = {key: built.get(key, own) for key, own in wanted.items()}
+    differences = build_settings.differences(wanted, built)
+    if allowed := ", ".join(filter(build_settings.may_differ, differences)):
+        report.warnings.append(f"the images keep the values of {source.name} for: {allowed}")
     return [
         Loss(
             kind=OPTION,
@@ -248,7 +254,8 @@ def compare_builds(project: Project, stack: PreparedStack, source: SourceStack) 
             text=f"the images were built with the {name} of {source.name}, which differs here",
             keep="to build with the settings of this stack, leave out --images-from",
         )
-        for name in build_settings.differences(wanted, built)
+        for name in differences
+        if not build_settings.may_differ(name)
     ]
 
 

@@ -14,6 +14,7 @@ import re
 from collections.abc import Callable, Collection, Mapping
 
 from common.compose.error_collector import ComposeProblems, Keys
+from common.compose.sensitive_names import may_protect
 from common.errors import Invalid
 
 LETTERS_MAX = 1 << 20  # maximum length of one text after variables are filled in
@@ -22,12 +23,6 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _REFERENCE = re.compile(rf"\$\$|\$\{{?({_NAME.pattern})")
 _BRACES = re.compile(r"[{}]")
 _OPERATOR = re.compile(r":?[-?+]")
-# Without such a setting, a program may let everybody in, or use other data.
-_PROTECTIVE = re.compile(
-    "PASS|PWD|PW(?![A-Z])|SECRET|TOKEN|KEY|SALT|AUTH|CRED|USER|ADMIN|ALLOW|TRUST|SIGNUP|REGIST|"
-    "TLS|SSL|CERT|CRYPT|DSN|DATA|DB|SQL|POSTGRES|MONGO|REDIS|BUCKET|STORAGE|DIR|PATH|HOST|DOMAIN",
-    re.IGNORECASE,
-)
 _SIMILAR = 0.8  # one wrong letter in five
 _COMPARED_MAX = 1000  # names; among more, a typing error is assumed
 
@@ -149,7 +144,7 @@ def _is_optional_setting(name: str, keys: Keys, text: str, given: Collection[str
     if keys[2:-1] not in (("environment",), ("build", "args")):
         return False
     is_whole_value = re.fullmatch(rf"([^=$]+=)?\$({name}|\{{{name}\}})", text)
-    if not is_whole_value or _PROTECTIVE.search(f"{keys[-1]} {text}"):
+    if not is_whole_value or may_protect(f"{keys[-1]} {text}"):
         return False
     return not _may_be_misspelt(name, given)
 

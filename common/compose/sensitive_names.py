@@ -1,4 +1,7 @@
-"""Recognises keys and passwords, which get more protection than other files and variables."""
+"""Recognises keys, which get more protection than other files and variables, and releases.
+
+The names of variables are matched by whole words: GHOST_THEME names no host.
+"""
 
 import re
 from collections.abc import Collection
@@ -18,12 +21,24 @@ _KEY_IN_SCRIPT = re.compile(
     rb"""((pass|secret|token|key|exports)\w{0,40}["']? ?[:=]|export default) ["'`]""", re.IGNORECASE
 )
 # An address says whose data is used, and a URL often has a password in it.
-_KEY_VARIABLE = re.compile(
-    r"PASS|SECRET|KEY|TOKEN|CREDENTIAL|AUTH|SALT|MASTER|DSN|CONNECTION|HOST|DATABASE"
-    r"|(?<![A-Z])(PW|DB|UR[LI])|(PWD?|DB|UR[LI]S?)(?![A-Z])"
+_KEY_WORDS = (
+    "PASS|PASSPHRASE|PWD?|KEY|TOKEN|O?AUTH|AUTHORIZATION|AUTHENTICATION|SALT|MASTER|DSN|CONNECTION"
+    "|HOST|DATABASE|DB|UR[LI]"
 )
-_RELEASES = {"TAG", "VERSION", "RELEASE", "REVISION", "COMMIT", "SHA", "BUILD"}
-_SETTINGS = _RELEASES | {
+# Words are also joined, as in PGHOST and APIKEY. Some mean the same whatever is joined to them.
+_KEY_VARIABLE = re.compile(
+    "(PG|MYSQL|REDIS|SMTP|MAIL|NEXT|API|APP|ACCESS|PRIVATE|ADMIN|ROOT|USER|REQUIRE)?"
+    f"({_KEY_WORDS})+(S|NAME|USER|FILE|CODE|STORE|STRINGS?)?"
+    "|.*(PASSW|SECRET|CREDENTIAL).*|.*(TOKEN|PWD?|DB|UR[LI]S?)"
+)
+_RELEASE_WORDS = (
+    "TAG|VERSION|RELEASE|BUILD|REVISION|COMMIT|SHA|GIT_HASH|VCS_REF|SOURCE_DATE_EPOCH|CACHE_?BUST"
+)
+_RELEASE = re.compile(f"(^|_)({_RELEASE_WORDS})(_|$)")
+_ENDS_WITH_RELEASE = re.compile(
+    rf"(?P<prefix>\w+_|)(?P<word>{_RELEASE_WORDS})(?P<detail>_(ID|HASH|DATE|TIME(STAMP)?|NUMBER))?"
+)
+_SETTINGS = {
     "DEBUG", "VERBOSE", "TRACE", "LEVEL", "LOGLEVEL", "WORKERS", "THREADS", "REPLICAS", "TIMEOUT",
     "TZ", "LANG",
 }  # fmt: skip
@@ -34,6 +49,11 @@ _ACCOUNTS_AND_PLACES = {
     "ADDRESS", "DOMAIN", "REGION", "QUEUE", "SCHEMA", "INDEX", "PREFIX", "NAMESPACE", "DIR", "PATH",
     "ENV", "ENVIRONMENT", "STAGE",
 }  # fmt: skip
+# These are no keys and stop no deployment, but the user has to see that one is not set.
+_ACCESS_AND_STORAGE = re.compile(
+    "ALLOW(ED)?|TRUST(ED)?|SIGNUPS?|REGIST(ER|RATIONS?)|TLS|SSL|CERT(IFICATE)?S?|ENCRYPT(ION)?"
+    "|CREDS?|(PG)?(DATA|USER)|STORAGE|DIRECTORY|(MY|POSTGRE)?SQL|POSTGRES|MONGO|REDIS"
+)
 _STAGES = {"live", "prod", "production", "stage", "staging", "test", "dev", "development"}
 _SWITCHES = {"0", "1", "true", "false", "yes", "no", "on", "off"}
 _SIMPLE_WORD = re.compile(r"([^\W\d_]{1,14}|\d{1,4})[.,:!?]?")
@@ -58,12 +78,11 @@ def may_have_key(name: str, data: bytes) -> bool:
 
 def is_plain_setting(variable: str, values: Collection[str | None]) -> bool:
     """Return whether a variable is known to be no key. No list could have all names of keys."""
-    name = variable.upper()
     texts = [value or "" for value in values]
-    if _KEY_VARIABLE.search(name) or any("://" in text for text in texts):
+    if _names_a_key(variable) or any("://" in text for text in texts):
         return False
-    words = name.split("_")
-    if not _SETTINGS.isdisjoint(words):
+    words = variable.upper().split("_")
+    if names_a_release(variable) or not _SETTINGS.isdisjoint(words):
         return True
     if not texts:
         return False
@@ -73,7 +92,37 @@ def is_plain_setting(variable: str, values: Collection[str | None]) -> bool:
 
 
 def names_a_release(variable: str) -> bool:
-    return not _RELEASES.isdisjoint(variable.upper().split("_"))
+    return bool(_RELEASE.search(variable.upper()))
+
+
+def is_release_stamp(variable: str) -> bool:
+    """Whether a variable names the project's own release: GIT_TAG, but not NODE_VERSION."""
+    found = _ENDS_WITH_RELEASE.fullmatch(variable.upper())
+    if found is None:
+        return False
+    if found["word"] == "BUILD":
+        return bool(found["detail"])  # BUILD=debug is a setting
+    if found["word"] not in ("TAG", "VERSION", "RELEASE"):
+        return True
+    owner = found["prefix"].rstrip("_").rpartition("_")[2]
+    return owner in ("", "APP", "GIT", "SENTRY") or names_a_release(owner)
+
+
+def may_protect(variable: str) -> bool:
+    """Whether a program may let everybody in, or use other data, if it lacks this variable."""
+    return _names_a_key(variable) or any(
+        {word, word.removesuffix("S")} & _ACCOUNTS_AND_PLACES or _ACCESS_AND_STORAGE.fullmatch(word)
+        for word in _words(variable)
+    )
+
+
+def _names_a_key(variable: str) -> bool:
+    return any(map(_KEY_VARIABLE.fullmatch, _words(variable)))
+
+
+def _words(name: str) -> list[str]:
+    """Return the words of a name such as S3_KEY2 or stripeKey, in capitals."""
+    return [word.upper() for word in re.findall("[A-Z]+(?![a-z])|[A-Z]?[a-z]+", name)]
 
 
 def _is_simple_text(text: str) -> bool:

@@ -14,6 +14,7 @@ from cli.commands.stacks import stack_env_checks
 from cli.commands.stacks.stack_mount_paths import show_mount_decisions
 from cli.deploy import checkout_losses, kept_variables, pipeline, promotion
 from cli.deploy.checkout import Checkout, check_reset_variable, read_alone, read_checkout
+from cli.deploy.local_images import check_local_images
 from cli.deploy.remembered_options import GivenOptions
 from cli.deploy.running_deployment import offer_to_wait
 from cli.deploy.shown_notes import ShownNotes
@@ -141,9 +142,12 @@ def load_stack(
         images = pin_stack_images(
             client, stack.pulled, deployed, options.resolve_image, stack.pull_policies
         )
+        local = check_local_images(client, stack.pulled, deployed, stack.pull_policies)
+        images.notes.extend(local.notes)
+        images.warnings.extend(local.warnings)
     else:
         images = promotion.promote_images(stack, deployed, source, options.resolve_image)
-        losses += promotion.compare_builds(project, stack, source)
+        losses += promotion.compare_builds(project, stack, source, images)
         stack = stack._replace(builds={})
         if not quiet:
             click.echo(fmt.replace_control_chars(f"The images are those of {source.title}"))
@@ -186,6 +190,8 @@ def _review_checkout(
         losses = checkout_losses.find_losses(checkout, stack.spec, built)
     doubts = checkout_losses.find_doubts(checkout, options.given, stack.spec, built, losses)
     fmt.show_warnings({"Warnings": list(checkout_losses.dropped_file_warnings(checkout))})
+    emptied = checkout_losses.emptied_argument_warnings(checkout, built)
+    fmt.show_warnings({"Warnings": list(emptied)})
     for note in checkout_losses.shell_over_file_notes(checkout):
         _note(note)
     for note in checkout_losses.shell_only_notes(checkout):

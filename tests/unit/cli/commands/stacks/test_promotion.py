@@ -172,7 +172,8 @@ def test_the_error_for_an_unknown_number_names_the_known_ones(team):
     [
         ({"args": {"URL": "https://${TAG}"}}, "argument URL"),
         ({"args": ["URL=https://${TAG}"]}, "argument URL"),
-        ({"args": ["TAG"]}, "argument TAG"),
+        ({"args": ["BASE_TAG=${TAG}"]}, "argument BASE_TAG"),
+        ({"args": ["TAG"]}, ""),
         ({"target": "stage${TAG}"}, "target"),
         ({"args": {"URL": "https://${API}", "NODE": "${NODE:-22}", "MODE": "fast"}}, ""),
         ({"args": ["COMMIT", "UNSET", "VERSION=${COMMIT}"]}, ""),
@@ -198,7 +199,7 @@ def test_a_promotion_stops_only_if_the_build_would_differ(
 
 
 def test_a_promotion_needs_neither_the_commit_nor_the_tokens_of_the_build(team, monkeypatch):
-    free = ["GIT_SHA", "NEXT_PUBLIC_COMMIT_HASH", "BUILD_DATE", "VERSION", "NPM_TOKEN"]
+    free = ["GIT_SHA", "NEXT_PUBLIC_COMMIT_HASH", "BUILD_DATE", "VERSION", "NPM_TOKEN", "RELEASE"]
     compared = ["API_VERSION", "MAPBOX_TOKEN", "SHARD", "STAGE"]
     web = {"build": {"context": ".", "secrets": ["token"], "args": free + compared}, "image": "app"}
     for name in free + compared:
@@ -209,7 +210,8 @@ def test_a_promotion_needs_neither_the_commit_nor_the_tokens_of_the_build(team, 
     for name in free:
         monkeypatch.delenv(name)
     monkeypatch.setenv("BUILD_DATE", "later")
-    team.run(PROMOTE)
+    said = team.run(PROMOTE)
+    assert [name for name in free + compared if f"argument {name}" in said] == free
     for name in compared:
         monkeypatch.delenv(name)
     said = team.run(PROMOTE, fails=True)
@@ -254,8 +256,7 @@ def write_arguments(team, arguments):
         ["EDITION"],
         {"EDITION": None},
         ["KIND=${EDITION}"],
-        ["KIND=${EDITION:-}"],
-        {"KIND": "${EDITION:-}"},
+        {"KIND": "${EDITION}", "RELEASE": "${EDITION}"},
         {"KIND": "shop-${EDITION}-${API}"},
     ],
 )
@@ -275,6 +276,20 @@ def test_a_build_argument_that_loses_no_value_stops_nothing(team, arguments):
     write_arguments(team, arguments)
     team.run("stack deploy s", env={"EDITION": "pro", "COMMIT": "1"})
     assert "is lost" not in team.run("stack deploy s", env={"COMMIT": "2"})
+
+
+@pytest.mark.parametrize(
+    ("arguments", "name"),
+    [
+        (["KIND=${EDITION:-}"], "EDITION"),
+        ({"GIT_SHA": "${REF}"}, "REF"),
+        (["CACHEBUST"], "CACHEBUST"),
+    ],
+)
+def test_a_forgotten_stamp_or_optional_argument_is_a_warning(team, arguments, name):
+    write_arguments(team, arguments)
+    team.run("stack deploy s", env={name: "1a2b"})
+    assert f"last build had a value for {name}" in team.run("stack deploy s")
 
 
 def test_a_promotion_needs_no_variable_of_an_earlier_build(team):
