@@ -158,6 +158,8 @@ def load_stack(
     for note in images.notes:
         _note_once(notes, note)
     request = {"Stack": stack.spec, "Prune": not checkout.options.keeps_other_services}
+    if deployed.has_stopped_services:
+        request["Start"] = True
     if options.overwrite_env and deployed.checks_losses:
         request["OverwriteEnv"] = True
     return LoadedStack(checkout, stack, request, losses, doubts, notes.digests, source)
