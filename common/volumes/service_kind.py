@@ -16,7 +16,7 @@ from common.model.mounts import Mount, VolumeOptions
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task
 from common.volumes import anonymous_volumes, data_directories, server_commands
-from common.volumes.database_table import DATABASES, DatabaseKind
+from common.volumes.database_table import DATABASES, REDIS, DatabaseKind
 from common.volumes.image_settings import PROGRAM, ImageSettings, reported_settings
 
 _BY_IMAGE = {name: one for one in DATABASES for name in f"{one.programs} {one.images}".split()}
@@ -251,6 +251,7 @@ def _by_image(container: ContainerSpec, image: ImageSettings | None) -> Database
     database = image_database(container.image)
     if not uses_default_command(container):
         is_start = database is not None and container.args[0] in database.subcommands.split()
+        is_start |= database is REDIS and container.args[0].endswith(".conf")
         return database if is_start else None
     if database is None and image is not None:
         return server_commands.database_of(image.variables.get(PROGRAM, ""))

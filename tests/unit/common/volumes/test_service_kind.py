@@ -272,3 +272,7 @@ def test_influxdb_3_has_its_data_where_its_variable_says(command):
 
 def test_the_client_of_influxdb_3_is_no_database():
     assert not kind("influxdb3 create token", "influxdb:3").is_stateful
+
+
+def test_a_file_of_settings_as_the_command_starts_valkey():
+    assert kind("/etc/valkey.conf", "valkey/valkey:8").database is REDIS
