@@ -11,6 +11,8 @@ from common.compose.stack_labels import MountDecision
 from common.model.project_mounts import FILES_MAX
 from common.model.stack import CheckoutFiles
 
+MODES_RELEASE = "0.8.0"  # older leaders refuse `private_modes`
+
 
 def describe_checkout(
     root: Path,
@@ -19,18 +21,22 @@ def describe_checkout(
     *,
     chosen_paths: Collection[str],
     keep_files: bool,
+    reports_modes: bool,
 ) -> CheckoutFiles:
     """Return the report for the paths that were read."""
     tracked: list[str] = []
     unsent: list[str] = []
     deleted: list[str] = []
     state: list[str] = []
+    modes: dict[str, int] = {}
     for path, files in selections.items():
         not_checked_out = _limited(files.not_checked_out)
         tracked += _full_names(path, [*files.tracked, *not_checked_out])
         unsent += _full_names(path, _limited([*files.unsent, *not_checked_out]))
         deleted += _full_names(path, files.deleted)
         state += _full_names(path, _written_by_programs(path, files, decisions[path]))
+        names = _full_names(path, files.private_modes)
+        modes.update(zip(names, files.private_modes.values(), strict=True))
     return CheckoutFiles(
         directory=os.fsencode(root.resolve()).decode(errors="replace"),
         tracked=tuple(tracked),
@@ -43,6 +49,7 @@ def describe_checkout(
         ),
         chosen_paths=tuple(chosen_paths),
         keep_files=keep_files,
+        private_modes=modes if reports_modes else {},
     )
 
 

@@ -3,7 +3,7 @@
 import functools
 import os
 import stat
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -47,6 +47,7 @@ class UploadSelection(NamedTuple):
     is_in_git: bool = False
     has_local_run: bool = False
     not_checked_out: Sequence[str] = ()  # git has them, but not on this computer's disk
+    private_modes: Mapping[str, int] = {}
 
     @property
     def skipped_names(self) -> list[str]:
@@ -152,6 +153,7 @@ class ProjectDirectory:
             is_in_git=git.has_history,
             has_local_run=has_local_run,
             not_checked_out=absent,
+            private_modes=walk.private_modes,
         )
 
     def uncommitted_names(self, source: Path) -> list[str]:
@@ -227,6 +229,7 @@ class _Walk:
         self.databases: list[Path] = []
         self.leftovers: list[Path] = []
         self.placeholders: list[Path] = []
+        self.private_modes: dict[str, int] = {}
 
     def entries(self, directory: Path, *, is_strict: bool) -> Iterator[Path]:
         """Yield the files, links and empty directories to send; with `is_strict`, those in git."""
@@ -294,6 +297,8 @@ class _Walk:
                 private = self._modes.directory(name, directory, files)
                 if private.is_extended:
                     files.append(private)
+                elif (on_disk := self._modes.directory(name, directory)).is_extended:
+                    self.private_modes[name] = on_disk.mode
         return files
 
     def shown_databases(self) -> list[Path]:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from cli.client.client import Client
 from cli.project_paths import path_choices, rewrite_mounts
-from cli.project_paths.checkout_report import describe_checkout
+from cli.project_paths.checkout_report import MODES_RELEASE, describe_checkout
 from cli.project_paths.deployed_paths import fetch_deployed_paths
 from cli.project_paths.home_directory import HomeDirectory
 from cli.project_paths.mount_planner import (
@@ -87,6 +87,7 @@ def resolve_relative_mounts(
         keep_files=keep_files,
         leader_compares=deployed.checks_losses,
         is_extended=bool(deployed.release) and not is_older(deployed.release, EXTENDED_RELEASE),
+        reports_modes=bool(deployed.release) and not is_older(deployed.release, MODES_RELEASE),
     )
     if keep_files and uses and not deployed.checks_losses:
         raise Invalid(
@@ -109,6 +110,7 @@ class _Options(NamedTuple):
     keep_files: bool
     leader_compares: bool  # it compares the sent files with the deployed ones
     is_extended: bool  # the cluster takes links, owners and private directories
+    reports_modes: bool
 
     def new_choices(self, decisions: Mapping[str, MountDecision]) -> dict[str, str]:
         """Return the choices to apply. What the file still states does not undo a later flag."""
@@ -194,6 +196,7 @@ class _Paths:
                 self._decisions,
                 chosen_paths=[path for path, kind in self._options.flags.items() if kind == "copy"],
                 keep_files=self._options.keep_files,
+                reports_modes=self._options.reports_modes,
             )
             self._stack["Checkout"] = to_builtins(checkout)
         return [self._outcome(path) for path in self._uses]

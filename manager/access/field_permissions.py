@@ -103,7 +103,7 @@ WRITTEN: dict[type[Struct], FieldPermissions] = {
     ),
     CheckoutFiles: FieldPermissions(
         "directory tracked unsent deleted state paths_in_git paths_with_local_run chosen_paths"
-        " keep_files"
+        " keep_files private_modes"
     ),
     FileOrigins: FieldPermissions("has_git in_git inherited senders checkouts"),
     SentForms: FieldPermissions("sender forms"),

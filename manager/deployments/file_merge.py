@@ -72,6 +72,18 @@ def describe_form(file: ProjectFile) -> str:
     return ""
 
 
+def with_deployed_modes(change: PathChange, private_modes: Mapping[str, int]) -> PathChange:
+    """Return `change` with the directories that are deployed as private, if no file changes.
+
+    Release 0.6.0 kept the mode of each private directory. To open it would replace the tasks.
+    """
+    entries = {name: ProjectFile("", None, mode) for name, mode in private_modes.items()}
+    kept = {name: entry for name, entry in entries.items() if change.deployed.get(name) == entry}
+    if not kept or any(_data(change.deployed, n) != file.data for n, file in change.sent.items()):
+        return change
+    return change._replace(sent={**kept, **change.sent})
+
+
 def merge_rollback(change: PathChange, inherited: Collection[str]) -> MergedPath:
     """Return the files after a rollback. Of the later ones, a volume keeps only the `inherited`.
 

@@ -307,6 +307,8 @@ def _live_paths(spec: StackSpec, deployed: _Deployed) -> set[str]:
 def _merge(
     spec: StackSpec, changes: Sequence[PathChange], deployed: _Deployed, accepted: Collection[str]
 ) -> tuple[dict[str, MergedPath], FileOrigins]:
+    modes = spec.checkout.private_modes if spec.checkout is not None else {}
+    changes = [file_merge.with_deployed_modes(change, modes) for change in changes]
     sender = _sender(spec)
     live_paths = _live_paths(spec, deployed)
     merge = FileMerge(

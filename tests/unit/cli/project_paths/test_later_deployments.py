@@ -815,6 +815,22 @@ def test_other_contents_of_x_shoal_are_left_to_anchors(team, section):
     assert ("did you mean paths" in team.run(DEPLOY)) == (section == {"path": {}})
 
 
+@KINDS
+@pytest.mark.parametrize("edit", [["chmod", "755", "d"], ["cp", "d/a", "d/b"]])
+def test_a_directory_that_release_6_sent_as_private_stays_so_until_it_changes(team, mount, edit):
+    team.enter("ann", compose(mount) | {"d/a": "a"})
+    Path("d").chmod(0o700)
+    with pytest.MonkeyPatch.context() as earlier:
+        earlier.setattr("cli.project_paths.file_modes._has_only_plain_files", lambda *_: False)
+        team.run(DEPLOY)
+    assert_no_change(team)
+    assert_no_change(team)
+    assert entries(team)["/d"].mode == 0o700
+    subprocess.run(edit, check=True)
+    team.run(DEPLOY)
+    assert "/d" not in entries(team)
+
+
 def test_a_private_copy_is_readable_unless_it_has_a_key(team):
     team.enter("ann", compose("./d:/d:ro", "./k:/k:ro") | {"d/in/a": "a", "k/in/tls.key": "k"})
     for name in ("d", "d/in", "k"):
