@@ -37,6 +37,8 @@ EXAMPLES = {
     "stack run": "shoal stack run shop db psql -h db -U shop",
     "stack exec": "shoal stack exec shop db psql -U shop",
     "stack restart": "shoal stack restart shop worker",
+    "stack start": "shoal stack start shop",
+    "stack stop": "shoal stack stop shop worker",
     "stack kill": "shoal stack kill -s HUP shop nginx",
     "stack outdated": "shoal stack outdated shop",
     "stack cp": "shoal stack cp shop app:/srv/uploads .",

@@ -23,6 +23,7 @@ services:
   db:
     image: ledger
     environment: {{VERSION: "{version}"}}
+    volumes: [{mounts}]
     deploy:
       replicas: {replicas}
       labels: {{shoal.stateful: "{stateful}"}}
@@ -47,8 +48,10 @@ class Stack:
         self._name = name
         self._stateful = stateful
 
-    def deploy(self, version, *, replicas=1, code=0):
-        text = FILE.format(version=version, replicas=replicas, stateful=self._stateful)
+    def deploy(self, version, *, replicas=1, mounts="", code=0):
+        text = FILE.format(
+            version=version, replicas=replicas, stateful=self._stateful, mounts=mounts
+        )
         (self._shell.home / "compose.yaml").write_text(text)
         return self._shell.run(f"{DEPLOY} {self._name}", code)
 
@@ -76,6 +79,17 @@ class Stack:
         )
 
 
+@pytest.mark.release_check
+def test_any_replica_keeps_its_files_through_stop_and_start(cluster, shell):
+    stack = Stack(cluster, shell, "paused", "off")
+    stack.deploy(1, replicas=2)
+    shell.run("shoal stack stop paused")
+    assert stack.task() is None
+    shell.run("shoal stack start paused")
+    assert stack.starts().endswith("/1 1")
+    shell.run("shoal stack rm --volumes paused")
+
+
 def test_a_stateful_replica_keeps_its_files_as_under_compose(cluster, shell):
     stack = Stack(cluster, shell, "books", "on")
     assert "loses the files" not in stack.deploy(1)
@@ -97,6 +111,17 @@ def test_a_stateful_replica_keeps_its_files_as_under_compose(cluster, shell):
     assert "books_db-store " in shell.run("shoal volume ls --all-nodes")
     shell.run("shoal stack rm --volumes books")
     assert "books_db" not in shell.run("shoal volume ls --all-nodes")
+
+
+def test_the_mount_points_of_an_earlier_release_are_not_inherited(cluster, shell):
+    stack = Stack(cluster, shell, "events", "on")
+    (shell.home / "a.xml").write_text("<settings/>")
+    stack.deploy(1, mounts="./a.xml:/etc/a.xml:ro, ./a.xml:/store/conf.d/a.xml:ro")
+    stack.deploy(1)
+    assert stack.starts() == "1 1/1 1"
+    names = shell.run("shoal service exec events_db ls /etc /store").split()
+    assert not {"a.xml", "conf.d"}.intersection(names)
+    shell.run("shoal stack rm --volumes events")
 
 
 @pytest.mark.release_check
@@ -147,5 +172,5 @@ def test_code_in_an_images_volume_is_that_of_each_release(shell):
         shell.run(f"cd pages; echo {release} >index.html; {DEPLOY} pages")
     said = shell.run("shoal service exec pages_web cat /www/index.html /store/starts")
     assert said.split() == ["two", "1", "1"]
-    assert "loses the files in /www" in shell.run("shoal why pages_web")
+    assert "loses the files" not in shell.run("shoal why pages_web")
     shell.run("shoal stack rm --volumes pages")

@@ -1,0 +1,227 @@
+"""Stops and starts stacks, with deployments and faults in between."""
+
+import asyncio
+
+import pytest
+
+from common.model.alert import Incident
+from common.model.node import NodeState
+from tests.sim.cluster.steps import JOB, deploy, deploy_role, json_rows, output_of, until_node
+from tests.support.cluster.backup_repository import BackupRepository
+from tests.support.cluster.cluster import simulated_cluster
+from tests.support.cluster.queries import only_process, services, task_states
+from tests.support.cluster.registry import Program
+
+SHOP = {
+    "db": {"image": "db", "volumes": ["data:/data"], "healthcheck": {"test": "true"}},
+    "migrate": {
+        "image": "job",
+        "environment": {"KEY": "${KEY}"},
+        "depends_on": {"db": {"condition": "service_healthy"}},
+    },
+    "web": {
+        "image": "web",
+        "environment": {"KEY": "${KEY}"},
+        "depends_on": {"migrate": {"condition": "service_completed_successfully"}},
+        "deploy": {"labels": {"shoal.route": "shop.test:80"}},
+    },
+}
+
+
+async def deploy_shop(cluster, **more):
+    """Return a list to which each later process of the shop's images is added."""
+    started = []
+    cluster.registry.push("db:latest", Program(boot_s=3, on_start=started.append))
+    cluster.registry.push("web:latest", Program(stop_s=3, on_start=started.append))
+    cluster.registry.push("job:latest", Program(exits_after_s=2, on_start=started.append))
+    cluster.write({".env": "KEY=old\n"})
+    await deploy(cluster, "shop", SHOP | more, volumes=["data"])
+    started.clear()
+    return started
+
+
+def running(cluster):
+    return [process for process in cluster.running() if process.service.startswith("shop_")]
+
+
+def names(processes):
+    return [process.service.removeprefix("shop_") for process in processes]
+
+
+def write_own_files(cluster):
+    for process in running(cluster):
+        process.write("/own", process.name)
+    return own_files(cluster)
+
+
+def own_files(cluster):
+    return {process.name: process.read("/own") for process in running(cluster)}
+
+
+async def test_stop_and_start_keep_order_files_replicas_and_addresses():
+    async with simulated_cluster(workers=1) as cluster:
+        started = await deploy_shop(cluster, agent={"image": "agent", "deploy": {"mode": "global"}})
+        await cluster.shoal("service scale shop_web=3")
+        files = write_own_files(cluster)
+        db, webs = only_process(cluster, "shop_db"), cluster.running("shop_web")
+        db.write("/data/rows", "1")
+        endpoint = services(cluster)["shop_web"].endpoint
+
+        await cluster.shoal("stack stop shop")
+        assert not running(cluster)
+        assert db.ended_s >= max(web.ended_s for web in webs)
+        assert cluster.proxies.visit("shop.test").status == 503
+        assert (await json_rows(cluster, "stack ls"))[0]["Stopped"] == 4
+        assert (await output_of(cluster, "stack services shop")).count("0/0 (stopped)") == 4
+        assert "stopped" in await output_of(cluster, "route ls")
+        await asyncio.sleep(70)
+        assert "is stopped" in await output_of(cluster, "why --check")
+        assert not cluster.view().find(Incident)
+
+        started.clear()
+        await cluster.shoal("stack start shop")
+        assert names(started) == ["db", "web", "web", "web"]
+        assert started[1].started_s >= started[0].started_s + 3
+        assert own_files(cluster) == files
+        assert only_process(cluster, "shop_db").read("/data/rows") == "1"
+        assert services(cluster)["shop_web"].endpoint == endpoint
+        assert cluster.proxies.visit("shop.test").status == 200
+        assert len(await json_rows(cluster, "stack history shop")) == 1
+
+
+async def test_only_a_deployment_from_a_checkout_starts_a_stack():
+    async with simulated_cluster() as cluster:
+        started = await deploy_shop(cluster)
+        files = write_own_files(cluster)
+        await cluster.shoal("stack stop shop")
+        assert "2 to create" in await output_of(cluster, "stack plan shop")
+        assert (await output_of(cluster, "stack deploy shop")).endswith("of shop runs.\n")
+        assert names(started) == ["db", "web"]
+        assert own_files(cluster) == files
+
+        await cluster.shoal("stack stop shop")
+        started.clear()
+        output = await output_of(cluster, "stack env set shop KEY=new")
+        assert output.endswith("runs after: shoal stack start shop\n")
+        assert not started
+        await cluster.shoal("stack start shop web")
+        assert names(started) == ["db", "migrate", "web"]
+        assert started[2].env["KEY"] == "new"
+        assert started[2].started_s >= started[1].ended_s
+
+        await cluster.shoal("service scale shop_web=0")
+        output = await output_of(cluster, "stack deploy --keep-env shop")
+        assert output.endswith("runs. Scaled to 0: shop_web.\n")
+
+
+async def test_a_role_stops_single_services_of_its_own_stack():
+    async with simulated_cluster() as cluster:
+        app = {"image": "app", "depends_on": ["db"]}
+        await deploy(cluster, "shop", {"db": {"image": "db"}, "app": app})
+        refusal = await output_of(cluster, "stack stop shop", caller=deploy_role("blog"), code=1)
+        assert "stack shop not found" in refusal
+        refusal = await output_of(cluster, "stack stop shop db cache", code=1)
+        assert "no service cache; it has app, db" in refusal
+        assert len(running(cluster)) == 2
+
+        await cluster.shoal("stack stop shop db", caller=deploy_role("shop"))
+        only_process(cluster, "shop_app").exit(1)
+        await cluster.until(lambda: names(running(cluster)) == ["app"])
+        await cluster.shoal("stack start shop", caller=deploy_role("shop"))
+        assert len(running(cluster)) == 2
+        assert "stopped" in await output_of(cluster, "audit")
+
+
+async def test_schedules_and_autoscaling_rest_also_after_a_reboot():
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("job:latest", JOB)
+        timed = {"mode": "replicated-job", "labels": {"shoal.schedule": "*/2 * * * *"}}
+        scaled = {"labels": {"shoal.autoscale": "2-4", "shoal.autoscale.cpu": "0.5"}}
+        file = {"job": {"image": "job", "deploy": timed}, "api": {"image": "a", "deploy": scaled}}
+        await deploy(cluster, "shop", file)
+        files = write_own_files(cluster)
+        await cluster.shoal("stack stop shop")
+        cluster["m1"].power_off()
+        await cluster["m1"].start()
+        await asyncio.sleep(130)
+        assert not running(cluster)
+        await cluster.shoal("stack start shop")
+        assert own_files(cluster) == files
+        assert not task_states(cluster, "shop_job")
+        await cluster.until(lambda: task_states(cluster, "shop_job") == ["complete"])
+
+
+async def test_a_stopped_migration_does_not_count_as_done():
+    async with simulated_cluster() as cluster:
+        await deploy_shop(cluster)
+        cluster.write({".env": "KEY=new\n"})
+        await cluster.shoal("stack deploy --detach shop")
+        await cluster.until(lambda: cluster.running("shop_migrate"))
+        output = await output_of(cluster, "stack stop shop migrate", caller=deploy_role("shop"))
+        assert "this has ended deployment 2" in output
+        await asyncio.sleep(20)
+        assert only_process(cluster, "shop_web").env["KEY"] == "old"
+        await cluster.shoal("stack deploy shop")
+        assert await cluster.settle(1)
+        assert only_process(cluster, "shop_web").env["KEY"] == "new"
+
+
+async def test_a_stopped_stack_is_backed_up_and_restored_without_a_start(monkeypatch, tmp_path):
+    BackupRepository(monkeypatch)
+    async with simulated_cluster() as cluster:
+        db = SHOP["db"] | {"deploy": {"labels": {"shoal.backup.before": "dump"}}}
+        await deploy(cluster, "shop", {"db": db}, volumes=["data"])
+        rows = only_process(cluster, "shop_db").path("/data/rows")
+        await cluster.shoal("stack stop shop")
+        rows.write_text("saved")
+        await cluster.shoal(f"backup enable {tmp_path}/repository --kit {tmp_path}/kit")
+        await cluster.shoal("backup run")
+        rows.write_text("damaged")
+        await cluster.shoal("backup restore --yes --stack shop")
+        assert not running(cluster)
+        await cluster.shoal("stack start shop")
+        assert only_process(cluster, "shop_db").read("/data/rows") == "saved"
+
+
+@pytest.mark.release_check
+async def test_a_lost_leader_neither_blocks_nor_undoes_a_stop():
+    async with simulated_cluster(managers=3) as cluster:
+        app = {"image": "app", "depends_on": ["db"], "deploy": {"mode": "global"}}
+        cluster.registry.push("app:latest", Program(stop_s=5))
+        await deploy(cluster, "shop", {"db": {"image": "db"}, "app": app})
+        await cluster.shoal("stack stop --detach shop")
+        leader = cluster.find_leader()
+        leader.power_off()
+        await until_node(cluster, leader.name, NodeState.DOWN)
+        assert f"node {leader.name} is down" in await output_of(cluster, "stack stop shop")
+        await leader.start()
+        await asyncio.sleep(20)
+        assert not running(cluster)
+        await cluster.shoal("stack start shop")
+        assert len(running(cluster)) == 4
+
+
+@pytest.mark.release_check
+async def test_a_stopped_stack_can_be_rolled_back_moved_and_removed():
+    async with simulated_cluster(workers=1) as cluster:
+        await cluster.shoal("swarm update --task-history-limit 0")
+        started = await deploy_shop(cluster, old={"image": "web"})
+        await deploy(cluster, "shop", SHOP, volumes=["data"])
+        db = only_process(cluster, "shop_db")
+        db.write("/data/rows", "1")
+        only_process(cluster, "shop_web").write("/own", "kept")
+        await cluster.shoal("stack stop shop")
+        started.clear()
+        await cluster.shoal("stack rollback shop")
+        await cluster.shoal("volume move shop_data", "m1" if db.machine.name == "w1" else "w1")
+        for machine in cluster.machines:
+            await cluster.shoal("volume prune --all --force", on=machine.name)
+        assert not started
+        await cluster.shoal("stack start --detach shop")
+        await cluster.shoal("stack stop shop")
+        await cluster.shoal("stack start shop")
+        assert only_process(cluster, "shop_db").read("/data/rows") == "1"
+        assert only_process(cluster, "shop_web").read("/own") == "kept"
+        await cluster.shoal("stack stop shop")
+        await cluster.shoal("stack rm --volumes --yes shop")
+        await cluster.until(lambda: "shop_db" not in services(cluster))
