@@ -60,6 +60,17 @@ def test_only_the_host_gets_the_page_and_only_until_the_end(proxy: LocalProxy) -
     assert proxy.loads == 1
 
 
+def test_only_the_routes_of_a_stopped_service_get_the_page(proxy: LocalProxy, port) -> None:
+    api = routed("api", {"": f"a.test/api:{port},x.c.test/api:{port}"})
+    proxy.put(replace(api, stopped_at=api.created_at))
+    for host in ("a.test", "x.c.test"):
+        answer = proxy.get(f"{host}/api")
+        assert (answer.status, answer.body) == (503, DEFAULT_PAGE)
+        assert proxy.get(host).status == 200
+    proxy.put(api)
+    assert proxy.get("a.test/api").status == 200
+
+
 def test_status_checks_and_challenges_pass(proxy: LocalProxy) -> None:
     proxy.put(closed("a.test"))
     assert proxy.get("a.test", {routes.MAINTENANCE_HEADER: "key"}).status == 200

@@ -6,6 +6,7 @@ import pytest
 
 from common.model.alert import Incident
 from common.model.node import NodeState
+from manager.orchestrator.slot_tracker import LARGE
 from tests.sim.cluster.steps import JOB, deploy, deploy_role, json_rows, output_of, until_node
 from tests.support.cluster.backup_repository import BackupRepository
 from tests.support.cluster.cluster import simulated_cluster
@@ -162,7 +163,7 @@ async def test_a_stopped_migration_does_not_count_as_done():
         await asyncio.sleep(20)
         assert only_process(cluster, "shop_web").env["KEY"] == "old"
         await cluster.shoal("stack deploy shop")
-        assert await cluster.settle(1)
+        await cluster.until(lambda: len(cluster.running("shop_web")) == 1, 30)
         assert only_process(cluster, "shop_web").env["KEY"] == "new"
 
 
@@ -177,10 +178,24 @@ async def test_a_stopped_stack_is_backed_up_and_restored_without_a_start(monkeyp
         await cluster.shoal(f"backup enable {tmp_path}/repository --kit {tmp_path}/kit")
         await cluster.shoal("backup run")
         rows.write_text("damaged")
-        await cluster.shoal("backup restore --yes --stack shop")
+        await cluster.shoal("backup restore shop")
         assert not running(cluster)
         await cluster.shoal("stack start shop")
         assert only_process(cluster, "shop_db").read("/data/rows") == "saved"
+
+
+@pytest.mark.release_check
+async def test_a_large_service_stops_in_the_middle_of_an_update():
+    async with simulated_cluster() as cluster:
+        await deploy(cluster, "shop", {"web": {"image": "web:1", "scale": LARGE}})
+        await cluster.shoal("service update --detach --image web:2 shop_web")
+        await cluster.shoal("stack stop shop")
+        assert not running(cluster)
+        assert services(cluster)["shop_web"].update_status.state == "completed"
+        await cluster.shoal("service scale shop_web=2")
+        await cluster.shoal("stack start shop")
+        images = {process.name: process.image for process in running(cluster)}
+        assert images == {"shop_web.1": "web:2", "shop_web.2": "web:2"}
 
 
 @pytest.mark.release_check
