@@ -243,7 +243,7 @@ def compare_builds(
     wanted = build_settings.digests(project.name, stack.builds)
     inputs = stack.spec.get("Inputs", {})
     if inputs.get("BuildDigests"):
-        inputs["BuildDigests"] = {key: built.get(key, own) for key, own in wanted.items()}
+        inputs["BuildDigests"] |= {key: built.get(key, own) for key, own in wanted.items()}
     differences = build_settings.differences(wanted, built)
     if allowed := ", ".join(filter(build_settings.may_differ, differences)):
         report.warnings.append(f"the images keep the values of {source.name} for: {allowed}")

@@ -62,6 +62,7 @@ class Deployment(Object, frozen=True, kw_only=True):
     files: tuple[str, ...] = ()  # ids of the versions of its secrets and configs
     images: tuple[str, ...] = ()
     steps: tuple[DeploymentStep, ...] = ()
+    left_out: tuple[DeploymentStep, ...] = ()  # if it names services: the last steps of the others
     by: str = ""
     via: str = ""  # as in `Caller`
     limited_to: tuple[str, ...] | None = None  # the stacks of the sender's role; None: an admin
@@ -76,6 +77,11 @@ class Deployment(Object, frozen=True, kw_only=True):
     failed_at: dt.datetime | None = None  # set if it had succeeded first (`release_watcher.py`)
     error: str = ""
     failed_task: str = ""  # id of the task whose log may have the cause
+
+    @property
+    def all_steps(self) -> tuple[DeploymentStep, ...]:
+        """Return a step for each service from the compose file, even if it was left out."""
+        return (*self.steps, *self.left_out)
 
     @property
     def has_served(self) -> bool:

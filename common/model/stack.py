@@ -76,6 +76,9 @@ class StackSpec(Annotations, frozen=True, kw_only=True):
     kept_configs: tuple[str, ...] = ()
     inputs: StackInputs | None = None  # None keeps the stored variables
     checkout: CheckoutFiles | None = None  # only in requests
+    # Only in a request for some services: the file's others. They are not written, but they show
+    # which of `services` are awaited as jobs, or share a volume on purpose.
+    left_out: tuple[ServiceSpec, ...] | None = None
     file_origins: FileOrigins | None = None  # set by the leader; None keeps the stored ones
 
 

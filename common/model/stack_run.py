@@ -6,6 +6,7 @@ A run is a job with one task and the label `shoal.run.of`. It exists while its c
 from common.model.base import Model
 from common.model.extension_labels import RUN_OF
 from common.model.service import Service
+from common.model.stack import StackSpec
 
 END = 3  # the stream of a run's last piece of output, which is a `RunResult` as JSON
 
@@ -21,6 +22,9 @@ class RunConfig(Model, frozen=True, kw_only=True):
     working_dir: str = ""
     tty: bool = False
     console_size: tuple[int, int] | None = None  # rows and columns
+    stack: StackSpec | None = (
+        None  # for a service that is not deployed: only that, and what it uses
+    )
 
 
 class RunResult(Model, frozen=True, kw_only=True):

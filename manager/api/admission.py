@@ -55,13 +55,24 @@ async def admit_service(spec: ServiceSpec) -> ServiceSpec:
     return await run_cpu_bound(task_template.estimate_render_cost(spec), lambda: admit_spec(spec))
 
 
-def admit_stack(view: View, specs: Iterable[ServiceSpec]) -> tuple[ServiceSpec, ...]:
+def admit_left_out(spec: ServiceSpec) -> ServiceSpec:
+    """Admit a service that is not deployed this time. It may lack a variable, such as its tag."""
+    try:
+        return admit_spec(spec)
+    except (Invalid, NotSupported):
+        names = spec.labels.keys() & {extension_labels.STACK, extension_labels.DEPENDS_ON}
+        return ServiceSpec(name=spec.name, labels={name: spec.labels[name] for name in names})
+
+
+def admit_stack(
+    view: View, specs: Iterable[ServiceSpec], left_out: Sequence[ServiceSpec] = ()
+) -> tuple[ServiceSpec, ...]:
     """Admit services that arrive together, which shows those that share an image and a volume."""
     admitted = []
     for spec in specs:
         with prefix_service_errors(spec.name):
             admitted.append(_with_stored_order(view, admit_spec(spec)))
-    return label_sibling_services(admitted)
+    return label_sibling_services([*admitted, *left_out])[: len(admitted)]
 
 
 def _with_stored_order(view: View, spec: ServiceSpec) -> ServiceSpec:
@@ -81,12 +92,14 @@ def _with_stored_order(view: View, spec: ServiceSpec) -> ServiceSpec:
     return replace(spec, update_config=update, rollback_config=back)
 
 
-def admit_deployment(stack: Sequence[ServiceSpec]) -> tuple[ServiceSpec, ...]:
+def admit_deployment(
+    stack: Sequence[ServiceSpec], left_out: Sequence[ServiceSpec] = ()
+) -> tuple[ServiceSpec, ...]:
     """Make jobs of those services of an admitted stack whose completion others await.
 
     Other entrances keep the mode: Docker's clients send it again, and it cannot change.
     """
-    return service_order.convert_awaited_to_jobs(stack)
+    return service_order.convert_awaited_to_jobs([*stack, *left_out])[: len(stack)]
 
 
 @contextlib.contextmanager

@@ -59,7 +59,9 @@ from manager.deployments import (
     failure_cleanup,
     file_conflicts,
     history,
+    left_out_services,
     losses,
+    pinned_versions,
     replica_counts,
     service_order,
     variable_losses,
@@ -74,6 +76,7 @@ from manager.queries import pull_credentials
 from manager.queries.stacks import stack_objects
 from manager.routes import protection_warnings, proxy_service
 from manager.store.change import PROVISIONAL
+from manager.store.node_version_checks import cluster_supports
 from manager.store.store import Store, Tx, View
 from manager.verdicts import progress, task_waits
 from manager.verdicts.failure_tracker import RolloutFailure
@@ -188,7 +191,8 @@ class Deployments:
     def prepare(self, request: DeploymentRequest) -> Proposal:
         """Prepare the spec of a request. Raises Conflict, and as `Stacks.prepare_spec` does."""
         legacy_bind_paths.check_binds_keep_data(self._store.view(), request.stack)
-        return Proposal(replace(request, stack=self._prepare_spec(request.stack)))
+        spec = self._prepare_spec(request.stack)
+        return Proposal(replace(request, stack=_with_pinned_versions(self._store.view(), spec)))
 
     def prepare_at_once(self, spec: StackSpec) -> StackSpec:
         """Like `prepare`, for `deploy_at_once`."""
@@ -206,7 +210,9 @@ class Deployments:
 
     def _prepare_spec(self, spec: StackSpec) -> StackSpec:
         spec = self._stacks.prepare_spec(spec)
-        return replace(spec, services=admission.admit_deployment(spec.services))
+        return replace(
+            spec, services=admission.admit_deployment(spec.services, spec.left_out or ())
+        )
 
     def _prepare_rollback(
         self, view: View, target: Deployment, request: RollbackRequest
@@ -448,6 +454,8 @@ class Deployments:
         wanted = _copy(tx)
         parts = self._rehearse(wanted, spec, prune=prune)
         stack = contents.omit_autoscaled_replicas(contents.snapshot_stack(wanted, spec.name), spec)
+        if cluster_supports(tx, "partial_deployments"):
+            stack = pinned_versions.pin_old_versions(wanted, stack)
         named = {service.name for service in spec.services}
         unpruned = {service.name for service in stack.services} - named
         unnumbered += replica_counts.services_keeping_scale(tx, spec.name, sorted(unpruned))
@@ -495,6 +503,7 @@ class Deployments:
             rollback_on_failure=request.rollback_on_failure,
             no_compare=request.no_compare,
             rollback_to=rollback_to,
+            left_out=left_out_services.last_steps(tx, spec, earlier),
         )
         if latest is not None and latest.state == RUNNING:
             why = RolloutFailure(overtaken_reason(earlier, deployment.number, stack))
@@ -674,6 +683,8 @@ def _is_as_wanted(view: View, latest: Deployment, rehearsal: _Rehearsal, now: dt
     """Say whether `latest` is deploying the rehearsed stack, or has done so and all of it runs."""
     changed = [part for part in rehearsal.parts if part.action != "keep"]
     if latest.state == RUNNING:  # a repeated command must not interrupt its own migration
+        if {spec.name for spec in rehearsal.spec.services} - {step.name for step in latest.steps}:
+            return False  # its outcome says nothing about the services that it has left out
         desired = contents.unpack(latest)
         # The running deployment removes these objects only in its last step, so they still exist.
         leaving = {part.id for part in desired.parts if part.action == "remove"}
@@ -696,7 +707,16 @@ def _with_contents(view: View, deployment: Deployment, desired: DeploymentConten
         for one in contents.secrets_and_configs(view, deployment.stack)
         if one.spec.name in names
     )
-    return replace(deployment, packed=contents.pack(desired), files=tuple(files))
+    pinned = pinned_versions.pinned_ids(desired.stack)
+    return replace(deployment, packed=contents.pack(desired), files=(*files, *pinned))
+
+
+def _with_pinned_versions(view: View, spec: StackSpec) -> StackSpec:
+    """Only a checkout gives a service the secrets and configs that it was left without."""
+    for last in history.list_deployments(view, spec.name)[:1] if spec.checkout is None else ():
+        copy = contents.unpack(last).stack
+        return pinned_versions.inherit_unless_rotated(view, spec, copy, last.files)
+    return spec
 
 
 def _end(

@@ -20,7 +20,13 @@ from common.model.stack import Stack, StackObjectChange, StackSpec
 from common.model.stack_inputs import COPIED_FROM, StackInputs, changed_variable_names
 from manager.access import approvals, earlier_approvals
 from manager.access.authorization import authorize_changes
-from manager.deployments import contents, history, removed_stacks, variable_origins
+from manager.deployments import (
+    contents,
+    history,
+    left_out_services,
+    removed_stacks,
+    variable_origins,
+)
 from manager.queries.stacks import stack_objects
 from manager.store.view import Tx, View
 
@@ -38,6 +44,11 @@ def inputs_to_store(view: View, old: Stack | None, spec: StackSpec) -> StackInpu
     elif role is not None:  # a stored compose file keeps the limits of its author
         limits = common_stacks(role.stacks, sent.limited_to or role.stacks)
         sent = replace(sent, limited_to=limits or (spec.name,))
+    if left_out_services.find(view, spec):  # their part of the file keeps its author's limits, too
+        limits_before = _file_limits(view, spec.name, stored or StackInputs())
+        if limits_before is not None:
+            limits = common_stacks(limits_before, sent.limited_to or limits_before)
+            sent = replace(sent, limited_to=limits or (spec.name,))
     earlier = stored or removed_stacks.readable_leftover(view, spec.name)
     before = earlier_approvals.completed(view, spec.name, earlier or StackInputs())
     old_values = approvals.item_values(before, old.spec.labels if old is not None else {})
@@ -67,14 +78,19 @@ def inputs_for_caller(whole: View, name: str, inputs: StackInputs | None) -> Sta
         inputs = earlier_approvals.completed(whole, name, inputs)
         inputs = approvals.with_marks(inputs, approvals.untrusted_items(inputs, role))
         return replace(inputs, approvals=None)
-    inputs = replace(inputs, approvals=None)
+    return replace(inputs, approvals=None, limited_to=_file_limits(whole, name, inputs))
+
+
+def _file_limits(whole: View, name: str, inputs: StackInputs) -> tuple[str, ...] | None:
     # After it has removed an admin's service, a role can replace the image and files of that name.
     ids = {
-        step.service_id for last in history.list_deployments(whole, name)[:1] for step in last.steps
+        step.service_id
+        for last in history.list_deployments(whole, name)[:1]
+        for step in last.all_steps
     } - {""}
     if ids - {service.id for service in stack_objects(whole, name, Service)}:
-        return replace(inputs, limited_to=inputs.limited_to or (name,))
-    return inputs
+        return inputs.limited_to or (name,)
+    return inputs.limited_to
 
 
 def variables_to_copy(whole: View, name: str) -> StackInputs | None:

@@ -37,7 +37,15 @@ from manager.api import admission, networks, services, stack_variables, validate
 from manager.api.list_filters import Filters, Test, apply_filters
 from manager.api.secrets import K, S, SecretsAndConfigs
 from manager.api.viewable_source import viewable_source
-from manager.deployments import contents, history, project_files, removed_stacks, version_changes
+from manager.deployments import (
+    contents,
+    history,
+    left_out_services,
+    pinned_versions,
+    project_files,
+    removed_stacks,
+    version_changes,
+)
 from manager.orchestrator import secret_versions, service_conflicts
 from manager.queries import cluster_volumes, pull_credentials, visibility
 from manager.queries.backup_job_template import find_backup_template
@@ -52,6 +60,7 @@ from manager.queries.stacks import (
 )
 from manager.routes import error_page, maintenance, validation
 from manager.specs.backup_job_names import backup_job_name
+from manager.store.node_version_checks import check_manager_releases
 from manager.store.store import Store, Tx, View
 from manager.volume_rules import sharing
 
@@ -230,10 +239,20 @@ class Stacks:
         """Return `spec` with its labels and defaults. Raises Invalid, NotSupported, Forbidden."""
         spec = _labelled(spec)
         self._check(spec)
-        return replace(spec, services=admission.admit_stack(self._store.view(), spec.services))
+        view = self._store.view()
+        if spec.left_out is not None:
+            check_manager_releases(self._whole(), "partial_deployments")
+            label = {extension_labels.STACK: spec.name}
+            others = (_labelled_service(service, label) for service in spec.left_out)
+            spec = replace(spec, left_out=tuple(map(admission.admit_left_out, others)))
+        admitted = admission.admit_stack(view, spec.services, spec.left_out or ())
+        return replace(spec, services=admitted)
 
     def write_objects(self, tx: Tx, spec: StackSpec, *, prune: bool) -> StackChanges:
         """Write a whole stack that `prepare_spec` has returned. Raises the errors of `deploy`."""
+
+        if prune and spec.left_out is not None:
+            raise Invalid("a stack with LeftOut removes nothing; set Prune to false")
 
         def remove_others(kind: type[P], wanted: Iterable[PartSpec]) -> Iterable[StackObjectChange]:
             return _remove_others(tx, spec.name, kind, wanted) if prune else ()
@@ -268,7 +287,8 @@ class Stacks:
         The services with the ids in `spared` keep their versions of secrets and configs.
         """
         name = spec.name
-        sharing.record_shared_volumes(tx, spec.services)
+        spared = {*spared, *(service.id for service in left_out_services.find(tx, spec))}
+        sharing.record_shared_volumes(tx, spec.services, spec.left_out or ())
         parts = [self._put_network(tx, name, each) for each in spec.networks]
         parts += [
             _put_file(tx, name, self._secrets, each, spec.kept_secrets, spared)
@@ -373,12 +393,11 @@ class Stacks:
 
 
 def _steps(spec: StackSpec) -> int:
-    parts = sum(map(len, (spec.services, spec.networks, spec.secrets, spec.configs)))
+    services = (*spec.services, *(spec.left_out or ()))
+    parts = sum(map(len, (services, spec.networks, spec.secrets, spec.configs)))
     files: tuple[SecretSpec | ConfigSpec, ...] = (*spec.secrets, *spec.configs)
     templates = (one for one in files if one.templating is not None)
-    return max(
-        parts * _STEPS_A_PART, task_template.estimate_render_cost(*spec.services, *templates)
-    )
+    return max(parts * _STEPS_A_PART, task_template.estimate_render_cost(*services, *templates))
 
 
 def put_service(
@@ -402,6 +421,7 @@ def put_service(
             old = None
         if old is None:
             return services.store_new_service(tx, ids.new(), spec, now, auth)
+        pinned_versions.keep_for(tx, old, spec)
         forced = old.spec.task_template.force_update + force
         wanted = replace(spec, task_template=replace(spec.task_template, force_update=forced))
         return services.store_service_update(tx, old, wanted, now, auth)

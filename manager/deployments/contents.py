@@ -21,6 +21,7 @@ from common.model.network import Network
 from common.model.secret import Config, Secret
 from common.model.service import ReplicatedService, Service, ServiceMode, ServiceSpec
 from common.model.stack import Stack, StackObjectChange, StackSpec
+from manager.deployments import pinned_versions
 from manager.queries import pull_credentials
 from manager.queries.stacks import stack_objects
 from manager.specs import extensions, revisions
@@ -123,7 +124,7 @@ def _has_rolled_itself_back(service: Service) -> bool:
 
 def matches_task_spec(view: View, service: Service, copy: ServiceSpec) -> bool:
     """Whether the tasks of `service` have the spec that they have in `copy`."""
-    return _by_name(view, service.spec).task_template == copy.task_template
+    return _by_name(view, service.spec).task_template == _by_name(view, copy).task_template
 
 
 def rollback_spec(view: View, deployment: Deployment) -> StackSpec:
@@ -132,10 +133,11 @@ def rollback_spec(view: View, deployment: Deployment) -> StackSpec:
     Raises Conflict if somebody has removed one of them.
     """
     stack = unpack(deployment).stack
+    current = set(deployment.files).difference(pinned_versions.pinned_ids(stack))
 
     def data(kind: type[Secret | Config], name: str) -> bytes:
         for version in view.find(kind, versions_of=name):
-            if version.id in deployment.files:
+            if version.id in current:
                 return version.spec.data
         raise Conflict(
             f"{kind.__name__.lower()} {name} of deployment {deployment.number} was removed; "
@@ -156,6 +158,7 @@ def with_data_of(changed: StackSpec, earlier: StackSpec) -> StackSpec:
 
     So are the services that are not in its compose file, as after --no-prune.
     """
+    changed = pinned_versions.inherit(changed, earlier)
     services = {service.name: service for service in earlier.services}
     services |= {new.name: _without_scale(new) for new in changed.services}
     secrets = {secret.name: secret for secret in earlier.secrets}
@@ -227,7 +230,7 @@ def drift_since(view: View, deployment: Deployment) -> Iterator[StackObjectChang
             continue
         if name in (contents.unnumbered or ()):
             spec = replace(spec, mode=service.spec.mode)
-        pair = [to_builtins(_without_scale(one)) for one in (spec, _by_name(view, service.spec))]
+        pair = [to_builtins(_without_scale(_by_name(view, one))) for one in (spec, service.spec)]
         if texts := tuple(dict.fromkeys(describe_changes(*pair))):
             yield StackObjectChange(
                 kind="service",

@@ -20,7 +20,7 @@ def choose_health_rule(view: View, task: Task) -> str:
         return ""
     # Docker's clients make stacks, too, but no deployments.
     for deployment in reversed(view.find(Deployment, stack=task.stack)):
-        if any(step.name == service.spec.name for step in deployment.steps):
+        if any(step.name == service.spec.name for step in deployment.all_steps):
             if _is_awaited(view, deployment, task):
                 return health_rules.AWAITED
             if _may_misfit_image_check(service, task) and not _has_passed_before(view, task):
@@ -52,7 +52,7 @@ def _is_awaited(view: View, deployment: Deployment, task: Task) -> bool:
     return any(
         dependency.condition == "healthy"
         and name in extensions.candidate_service_names(other.spec, dependency.name)
-        for step in deployment.steps
+        for step in deployment.all_steps
         for other in view.find(Service, name=step.name)
         for dependency in extensions.parse_stored(other.spec).depends_on
     )

@@ -13,6 +13,7 @@ from common.model.task import Task
 from manager.deployments import (
     data_losses,
     file_conflicts,
+    left_out_services,
     project_files,
     unfinished_starts,
     variable_losses,
@@ -67,6 +68,7 @@ def review_proposal(view: View, proposal: Proposal) -> Review:
     spec, files = project_files.complete(
         view, spec, request.accepted_losses, is_rollback=is_rollback
     )
+    left_out_services.check_shared_volumes(view, spec)
     spec = file_conflicts.carry_choices(view, spec, is_rollback=is_rollback)
     data = data_losses.find(view, spec, prune=request.prune, is_rollback=is_rollback)
     if is_rollback:

@@ -71,6 +71,8 @@ def complete(
     files |= {path: result.files for path, result in merged.items()}
     removed = {path: _removed(path, files[path], merged.get(path), deployed) for path in mounts}
     services = (_with_removed(service, removed) for service in spec.services)
+    if spec.left_out is not None:  # the files of the other services keep their origins
+        files = {**deployed.files, **files}
     spec = replace(
         spec,
         services=tuple(_in_deployed_order(service, deployed) for service in services),

@@ -69,14 +69,14 @@ def with_current_versions(view: View, spec: ServiceSpec, service_id: str = "") -
             )
         return present[0].id
 
-    return _referring(
+    return with_version_ids(
         spec,
         lambda item: find(Secret, item.secret_id, item.secret_name),
         lambda item: find(Config, item.config_id, item.config_name),
     )
 
 
-def _referring(
+def with_version_ids(
     spec: ServiceSpec,
     secret: Callable[[SecretReference], str],
     config: Callable[[ConfigReference], str],
@@ -130,7 +130,7 @@ def update_services(
             found[user.id] = user
     users = [service for service in found.values() if service.id not in spared]
     for service in users:
-        spec = _referring(
+        spec = with_version_ids(
             service.spec,
             lambda item: new.id if item.secret_id in ids else item.secret_id,
             lambda item: new.id if item.config_id in ids else item.config_id,

@@ -10,7 +10,8 @@ from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task
 from common.volumes.service_kind import classify_service, classify_task
 from manager.queries import ephemeral_data
-from manager.specs.local_volumes import ANYWHERE
+from manager.specs.local_volumes import ANYWHERE, may_be_cache
+from manager.store.node_version_checks import cluster_supports
 from manager.store.view import View
 
 
@@ -18,7 +19,7 @@ def is_from_compose_file(view: View, service: Service) -> bool:
     # Docker's clients make stacks, too, but no deployments.
     stack = service.spec.labels.get(extension_labels.STACK)
     deployments = view.find(Deployment, stack=stack) if stack else []
-    return any(step.name == service.spec.name for each in deployments for step in each.steps)
+    return any(step.name == service.spec.name for each in deployments for step in each.all_steps)
 
 
 def is_scratch(spec: ServiceSpec) -> bool:
@@ -29,7 +30,15 @@ def is_scratch(spec: ServiceSpec) -> bool:
 def task_keeps_volumes(view: View, task: Task) -> bool:
     """Return the value of `Task.keeps_volumes` for a task from a compose file."""
     service = view.get(Service, task.service_id)
-    return service is not None and stays_with_files(service.spec)
+    return service is not None and keeps_volumes(view, service.spec)
+
+
+def keeps_volumes(view: View, spec: ServiceSpec) -> bool:
+    """Say whether a service from a compose file keeps its anonymous volumes."""
+    # A leader of 0.7.0 would let a cache with such a volume wait for a lost node.
+    return stays_with_files(spec) and (
+        cluster_supports(view, "written_volumes") or not may_be_cache(spec)
+    )
 
 
 def find_restarted_task(view: View, task: Task) -> Task | None:
@@ -53,10 +62,10 @@ def has_own_files(service: Service) -> bool:
 
 
 def stays_with_files(spec: ServiceSpec) -> bool:
-    """Say whether a task rather waits for the node of its files than starts empty elsewhere."""
+    """Say whether a task returns to the node of its files. Its policy says whether it waits."""
     if not spec.mode.is_single or extension_labels.AUTOSCALE in spec.labels:
         return False
-    return ephemeral_data.may_hold_data(spec) and not ephemeral_data.is_cache(spec)
+    return ephemeral_data.may_hold_data(spec)
 
 
 def program(task: Task) -> object:

@@ -34,6 +34,14 @@ GATES: dict[str, Gate] = {
             "Deployment": ("steps.starts",),
         },
     ),
+    "written_volumes": Gate(
+        "0.8.0",
+        "the rules for unwritten volumes and for the dumps of Redis",
+        fields={"Service": ("anonymous_volumes.is_unwritten",), "Task": ("has_stale_dump",)},
+    ),
+    "partial_deployments": Gate(
+        "0.8.0", "deployments of single services", fields={"Deployment": ("left_out",)}
+    ),
     "overlay_check": Gate(
         "0.8.0",
         "overlay checks of new nodes",

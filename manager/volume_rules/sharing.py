@@ -47,6 +47,8 @@ def service_policy(view: View, service: Service) -> str:
     if local_volumes.has_only_image_volumes(service):
         return ANYWHERE  # an image's VOLUME alone is no reason for an outage
     label = policy_label(service)
+    if not label and local_volumes.may_be_cache(service.spec):
+        return ANYWHERE  # even if its image has no VOLUME
     return label if label == ANYWHERE else HOME if label in (HOME, SHARED) else cluster_policy(view)
 
 
@@ -88,10 +90,24 @@ def shares_by_default(view: View, service: Service, record: VolumeRecord) -> boo
         return False
     if consumers.is_server_on_volume(service, record.id):
         return False
+    if has_scratch_per_node(view, service, record):
+        return False
     if record.is_bind_mount and consumers.mounts_only_settings(service, record.id):
         return False
     others = () if record.is_bind_mount else services_sharing(view, service, record.id)
     return not colocation_blocker(view, service, others)
+
+
+def has_scratch_per_node(view: View, service: Service, record: VolumeRecord) -> bool:
+    """Whether the volume has only the logs or caches of replicas, which are spread therefore."""
+    if record.is_shared or policy_label(service) or not consumers.service_stack(service.spec):
+        return False
+    return (
+        local_volumes.has_only_logs_or_caches(service.spec.task_template)
+        and bool(consumers.writable_mounts(service, record.id))
+        and not consumers.is_server_on_volume(service, record.id)
+        and not services_sharing(view, service, record.id)
+    )
 
 
 def _stays_together(
@@ -203,7 +219,8 @@ def pinned_volumes(
 def is_pinned_to_home(view: View, service: Service) -> bool:
     """Whether tasks of `service` run nowhere but at the home of their volumes."""
     last = local_volumes.initial_slots(service)[-1]
-    return bool(pinned_volumes(view, service, last)) and service_policy(view, service) == HOME
+    volumes = set(pinned_volumes(view, service, last)) - local_volumes.unwritten_names(service)
+    return bool(volumes) and service_policy(view, service) == HOME
 
 
 def volumes_holding_all_tasks(view: View, service: Service) -> set[str]:
@@ -231,6 +248,7 @@ def shared_during_update(view: View, service: Service, *, rollback: bool = False
     names = [
         v.name for v in volumes if v.scope is not VolumeScope.TASK
     ] + local_volumes.bind_record_names(service)
+    names = [name for name in names if name not in local_volumes.unwritten_names(service)]
     bound = set(pinned_volumes(view, service, 1))
     if local_volumes.max_concurrent_tasks(service) > 1 and policy_label(service) != HOME:
         bound &= {volume.name for volume in volumes if volume.scope is VolumeScope.SLOT}
@@ -242,7 +260,9 @@ def shared_during_update(view: View, service: Service, *, rollback: bool = False
     ]
 
 
-def record_shared_volumes(tx: Tx, specs: Iterable[ServiceSpec]) -> None:
+def record_shared_volumes(
+    tx: Tx, specs: Iterable[ServiceSpec], left_out: Iterable[ServiceSpec] = ()
+) -> None:
     """Store which volumes of a stack are one directory, before its first task is placed.
 
     These are the volumes of several services, and those that replicas can read only on one node.
@@ -251,6 +271,10 @@ def record_shared_volumes(tx: Tx, specs: Iterable[ServiceSpec]) -> None:
     for service in (Service(id="", spec=spec) for spec in specs):
         for volume in local_volumes.task_volumes(service, 1):
             if volume.is_plain and volume.scope is VolumeScope.SERVICE:
+                users[volume.name].append(service)
+    for service in (Service(id="", spec=spec) for spec in left_out):
+        for volume in local_volumes.task_volumes(service, 1):
+            if volume.name in users and volume.scope is VolumeScope.SERVICE:
                 users[volume.name].append(service)
     for name, services in sorted(users.items()):
         if len(services) > 1 or _reads_only_copy(tx, services[0], name):

@@ -42,6 +42,7 @@ _SPECIAL = "Previews and Docker's socket"
 _project_options = combine_options(
     compose_options.file_options,
     compose_options.prune_option,
+    click.option("--no-deps", is_flag=True, help="Leave out what the named services depend on."),
     option_group(
         "Stored variables",
         compose_options.keep_env_option,
@@ -60,6 +61,7 @@ _project_options = combine_options(
     ),
     option_group(_SPECIAL, compose_options.socket_option),
     click.argument("name", metavar="[STACK]", required=False),
+    click.argument("services", metavar="[SERVICE]...", nargs=-1),
 )
 
 
@@ -122,6 +124,8 @@ def deploy(
     Checks the whole stack, asks before anything is lost, and builds the images, before it changes
     anything. One-time services, such as migrations, run before the services that wait for them get
     their new code. Without --detach, the exit code is 0 only if the whole deployment runs.
+
+    With SERVICE, builds and changes only those services and what they depend on, and removes none.
 
     The stack remembers --file, --env-file, --profile, --build and --no-prune, as defaults. This
     computer remembers --keep-env for the checkout, until one of its env files changes.

@@ -12,9 +12,10 @@ from cli.client.client import Client
 from cli.client.errors import CliError
 from cli.commands.stacks import stack_env_checks
 from cli.commands.stacks.stack_mount_paths import show_mount_decisions
-from cli.deploy import checkout_losses, kept_variables, pipeline, promotion
+from cli.deploy import checkout_losses, kept_variables, named_services, pipeline, promotion
 from cli.deploy.checkout import Checkout, check_reset_variable, read_alone, read_checkout
 from cli.deploy.local_images import check_local_images
+from cli.deploy.partial_stack import narrow_stack
 from cli.deploy.remembered_options import GivenOptions
 from cli.deploy.running_deployment import offer_to_wait
 from cli.deploy.shown_notes import ShownNotes
@@ -30,6 +31,8 @@ class ProjectOptions(NamedTuple):
     """The options that `deploy` and `plan` share."""
 
     name: str | None
+    services: tuple[str, ...]
+    no_deps: bool
     files: tuple[str, ...]
     env_files: tuple[str, ...]
     profiles: tuple[str, ...]
@@ -102,6 +105,11 @@ def load_stack(
             env_from=options.env_from,
             reset_env=options.reset_env,
         )
+        inactive, covered = named_services.inactive_keys(checkout), frozenset[str]()
+        if options.services:
+            checkout, covered = named_services.select(
+                checkout, options.services, with_dependencies=not options.no_deps
+            )
         project = checkout.project
         deployed = checkout.deployed
         if not is_plan and offer_to_wait(client, project.name, deployed, quiet=quiet):
@@ -131,8 +139,15 @@ def load_stack(
         _show_notes(project, notes)
         for variable in options.reset_env:
             check_reset_variable(checkout, variable)
+        reviewed = checkout
+        if covered:
+            stack = narrow_stack(stack, project, deployed, covered)
+            reviewed = named_services.without_others(checkout, covered)
+        for key in () if checkout.options.keeps_other_services else sorted(covered & inactive):
+            _note(f"a deployment of the whole stack removes {key}, unless it has its --profile")
         built = stack.builds if source is None else {}
-        losses, doubts = _review_checkout(checkout, options, stack, built, notes)
+        losses, doubts = _review_checkout(reviewed, options, stack, built, notes)
+        doubts += named_services.mistaken_stack_doubts(client, checkout)
     stack_env_checks.report_stored_values(project, notes, quiet=quiet and not is_plan)
     if not quiet:
         for line in stack.lines:
@@ -157,7 +172,7 @@ def load_stack(
     fmt.show_warnings({"Warnings": images.warnings})
     for note in images.notes:
         _note_once(notes, note)
-    request = {"Stack": stack.spec, "Prune": not checkout.options.keeps_other_services}
+    request = {"Stack": stack.spec, "Prune": not (covered or checkout.options.keeps_other_services)}
     if deployed.has_stopped_services:
         request["Start"] = True
     if options.overwrite_env and deployed.checks_losses:

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from cli.client.client import Client
-from cli.client.errors import CliError, MalformedResponse
+from cli.client.errors import ApiError, CliError, MalformedResponse
 from cli.client.terminal import forward_resizes, raw_terminal, relay_terminal
 from cli.flags import flag_types
 from cli.flags.compose_flags import ignored_flags
@@ -72,6 +72,8 @@ def run_in_stack(
     gets no requests. It reads your standard input, and has a terminal if your input and output are
     one. It is removed when the command ends, or when you are disconnected.
 
+    In a checkout, SERVICE can also be of a profile that is not deployed.
+
     Exits with the exit code of the command.
     """
     tty = not no_tty and all(one is not None and one.isatty() for one in (sys.stdin, sys.stdout))
@@ -87,12 +89,26 @@ def run_in_stack(
     if tty:
         size = shutil.get_terminal_size()
         config["ConsoleSize"] = [size.lines, size.columns]
-    id = client.post(f"/shoal/stacks/{stack}/run", config)["Id"]
-    end = _relay(client, id, tty=tty)
+    end = _relay(client, _create(client, stack, config), tty=tty)
     if end.get("Error"):
         click.echo(f"Error: {end['Error']}", err=True)
         return end.get("ExitCode") or 1
     return int(end["ExitCode"])
+
+
+def _create(client: Client, stack: str, config: dict[str, Any]) -> str:
+    path = f"/shoal/stacks/{stack}/run"
+    try:
+        return str(client.post(path, config)["Id"])
+    except ApiError as error:
+        if error.status != 404:
+            raise
+        # Imported here, as only this case needs YAML.
+        from cli.commands.stacks.stack_run_profile import load_inactive_service
+
+        if (spec := load_inactive_service(client, stack, config["Service"])) is None:
+            raise
+    return str(client.post(path, config | {"Stack": spec})["Id"])
 
 
 def _words(entrypoint: str | None) -> list[str]:

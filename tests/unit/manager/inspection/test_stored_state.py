@@ -71,7 +71,8 @@ SHOWN = {
     "data version": """VolumeRecord.databases DatabaseFiles.service DatabaseFiles.program
         DatabaseFiles.version DatabaseFiles.distribution""",
     "anonymous volume": """Service.anonymous_volumes AnonymousVolume.target AnonymousVolume.name
-        AnonymousVolume.is_mounted VolumeRecord.anonymous_path shoal.anonymous""",
+        AnonymousVolume.is_mounted AnonymousVolume.is_unwritten VolumeRecord.anonymous_path
+        shoal.anonymous""",
     "host name": "Service.hostname",
     "must answer": "ServiceBaseline.answers",
     "registry login": "Service.credentials PullCredentials.repository",
@@ -114,7 +115,7 @@ LEFT_OUT = {
         Deployment.request_id Deployment.rollback_on_failure Deployment.no_compare
         Deployment.rollback_to Deployment.rolled_back_by Deployment.finished_at
         Deployment.failed_at Deployment.error Deployment.failed_task DeploymentContents.stack
-        DeploymentContents.parts DeploymentContents.author""",
+        Deployment.left_out DeploymentContents.parts DeploymentContents.author""",
     "it is about a volume's copies, which outlive the stack: see `volume homes`": """
         VolumeRecord.copies VolumeRecord.key VolumeRecord.generation VolumeRecord.latest
         VolumeRecord.is_shared VolumeRecord.together VolumeRecord.moved_from VolumeRecord.owner""",
