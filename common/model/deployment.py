@@ -77,6 +77,8 @@ class Deployment(Object, frozen=True, kw_only=True):
     failed_at: dt.datetime | None = None  # set if it had succeeded first (`release_watcher.py`)
     error: str = ""
     failed_task: str = ""  # id of the task whose log may have the cause
+    is_suspended: bool = False  # its stack is removed; see `manager/deployments/removed_stacks.py`
+    readers: tuple[str, ...] | None = None  # since a removal: `LeftoverVariables.readers`
 
     @property
     def all_steps(self) -> tuple[DeploymentStep, ...]:
@@ -153,6 +155,7 @@ class DeploymentRequest(DeploymentOptions, frozen=True, kw_only=True):
     no_compare: bool = False
     notes: tuple[str, ...] = ()
     overwrite_env: bool = False  # the variables replace the stored ones, whoever has stored them
+    only_variables: bool = False  # from `stack env`, and so no new release
     start: bool = False  # the services of `stack` start, if they are stopped
     expires: str = ""  # a duration such as 7d, or "never"; "": as before
 

@@ -1,9 +1,12 @@
 """What a stack's specs were made from, so that they can be made again without its env files."""
 
+import hashlib
+
 from common.model.base import Model
 
 PROJECT = ""  # stands for the path of .env or --env-file, whose variables the compose files use
 COPIED_FROM = "stack "  # begins the source of a copy from another stack, before its name
+MARK_LENGTH = 4
 Scope = tuple[tuple[str, ...], ...]  # the env files of each `include`, from the outermost
 
 
@@ -72,9 +75,16 @@ class StackInputs(Model, frozen=True, kw_only=True):
     options: ContentOptions | None = None  # None: not known; in a request: as before
     build_digests: dict[str, dict[str, str]] = {}  # see cli/deploy/build_settings.py
     build_variables: tuple[str, ...] = ()  # those that have given a build argument a value
+    # For each pinned variable, the `value_mark` of each value that the pin has replaced or beaten
+    overruled: dict[str, tuple[str, ...]] = {}
 
     def __repr__(self) -> str:
         return f"StackInputs({len(self.files)} files)"
+
+
+def value_mark(text: str | None) -> str:
+    """Return a digest that tells a few values apart, and is too short to confirm a guessed one."""
+    return hashlib.sha256(repr(text).encode()).hexdigest()[:MARK_LENGTH]
 
 
 def changed_variable_names(old: StackInputs, new: StackInputs) -> list[str]:

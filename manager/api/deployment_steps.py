@@ -16,7 +16,7 @@ from common.readiness_verdict import VerdictState
 from manager.api import stack_stop, stacks
 from manager.api.stacks import StackChanges
 from manager.deployments import replica_counts, service_order
-from manager.deployments.contents import DeploymentContents, matches_task_spec
+from manager.deployments.contents import DeploymentContents, matches_task_spec, spec_image
 from manager.orchestrator import dependencies, service_conflicts, update
 from manager.orchestrator.cron_jobs import start_next_run
 from manager.queries import pull_credentials
@@ -43,6 +43,7 @@ def plan_steps(
     *,
     runs: bool,
     start: bool = False,
+    only_variables: bool = False,
 ) -> list[DeploymentStep]:
     """Return a step for each service in `asked`. All of them are held.
 
@@ -63,6 +64,12 @@ def plan_steps(
         for spec in specs
         if runs and service_order.is_one_time_job(spec) and (differs or spec.name not in done)
     }
+    if only_variables:
+        one_time = {
+            name
+            for name in one_time
+            if name not in done or _runs_for_variables(old[name], complete[name], changed)
+        }
     changing = changed | {name for step in held for name in step.awaits}
     # Stopped services take their turns like changed ones, so that none starts before a held one.
     starting = {each.spec.name for each in stack_stop.find_stopped(view, asked) if start}
@@ -86,11 +93,20 @@ def plan_steps(
             was_crashing=spec.name in crashing,
             starts=spec.name in starting,
             awaits=awaits[spec.name] if runs else (),
-            before=before.get(spec.name, 0),
+            before=before.get(spec.name, 0) if spec.name in old else 0,
             auth=asked.credentials.get(spec.name),
         )
         for spec in specs
     ]
+
+
+def _runs_for_variables(job: Service, spec: ServiceSpec, changed: Collection[str]) -> bool:
+    """Whether a finished one-time service has to run again for a change of variables."""
+    if job.run_skipped:  # its code is older than the data, unless a variable chooses another image
+        return spec_image(spec) != spec_image(job.spec)
+    # A service that is replaced may lose what the job has set up in it.
+    concerned = {spec.name.lower(), *dependencies.dependency_names(spec)}
+    return any(name.lower() in concerned for name in changed)
 
 
 def _is_crashing(view: View, service: Service, now: dt.datetime) -> bool:
@@ -223,6 +239,8 @@ def _put(
         if old is not None and revision is not None and revision != old.revision:
             # By this cause, `service refresh` knows that it must not bring the image back.
             service = tx.put(replace(service, revision=replace(revision, cause="rollback")))
+        return skip_job(tx, service)
+    if old is not None and old.run_skipped and not step.is_one_time:
         return skip_job(tx, service)
     is_unchanged = old is not None and old.spec == service.spec
     return rerun_job(tx, service, now) if step.is_one_time and is_unchanged else service

@@ -62,6 +62,7 @@ from manager.deployments import (
     left_out_services,
     losses,
     pinned_versions,
+    removed_stacks,
     replica_counts,
     service_order,
     variable_losses,
@@ -378,11 +379,12 @@ class Deployments:
             return self._restore(tx, proposal.target, spec)
         request = proposal.request
         expiry.after_deployment(tx, spec, request.expires, tx.now)  # for its errors
+        removed_stacks.resume_history(tx, spec.name)
         unnumbered = replica_counts.services_omitting_replicas(spec)
         keep_scale = replica_counts.services_keeping_scale(tx, spec.name, unnumbered)
         spec = replica_counts.with_current_replicas(tx, spec, keep_scale)
         parts = self._rehearse(tx, spec, prune=request.prune)
-        if any(part.action != "keep" for part in parts):
+        if any(part.action != "keep" for part in parts) and not request.only_variables:
             for part in parts:
                 if (part.kind, part.action) == ("service", "keep"):
                     deployment_steps.rerun_job(tx, tx.find(Service, name=part.name)[0], tx.now)
@@ -425,11 +427,13 @@ class Deployments:
         `target` is the deployment to which a rollback goes. `sent` are the inputs in the request,
         which show what the sender has taken over from other holders.
         """
+        is_return = removed_stacks.resume_history(tx, spec.name)
         # Before the rehearsal, which has to keep the secrets and configs for a rollback, too.
         earlier = history.list_deployments(tx, spec.name) or self._as_found(tx, spec.name)
         rehearsal = self._rehearse_start(tx, spec, target, prune=request.prune)
         _authorize(tx, rehearsal.wanted, spec.name, sent)
-        if request.rollback_on_failure:
+        # A stack is also removed for changes that cannot be undone, as those of its networks.
+        if request.rollback_on_failure and not is_return:
             self._check_way_back(rehearsal.wanted, earlier)
         # Only a running deployment can give up what its services have answered.
         may_reuse = earlier and (earlier[0].state == RUNNING or not request.no_compare)
@@ -493,7 +497,14 @@ class Deployments:
         now = self._clock.now()
         latest = next(iter(earlier), None)
         steps = deployment_steps.plan_steps(
-            tx, spec, stack, parts, latest, runs=not rollback_to, start=request.start
+            tx,
+            spec,
+            stack,
+            parts,
+            latest,
+            runs=not rollback_to,
+            start=request.start,
+            only_variables=request.only_variables,
         )
         deployment = replace(
             self._new(spec.name, 1 if latest is None else latest.number + 1, stack, steps),
@@ -508,7 +519,7 @@ class Deployments:
         if latest is not None and latest.state == RUNNING:
             why = RolloutFailure(overtaken_reason(earlier, deployment.number, stack))
             _end(tx, latest, OVERTAKEN, why, now)
-        elif latest is not None and not rollback_to:
+        elif latest is not None and latest.readers is None and not rollback_to:
             settle_blame(tx, latest, now)
         # The services of this deployment get new versions of secrets and configs with their specs.
         spared = {part.id for part in parts if part.kind == "service"}

@@ -15,6 +15,7 @@ from common.errors import Invalid, NotFound
 from common.ids import IdGenerator
 from common.model import task_template
 from common.model.base import Model
+from common.model.caller_context import non_admin_caller
 from common.model.deployment import Deployment
 from common.model.extension_labels import STACK
 from common.model.secret import (
@@ -266,7 +267,7 @@ class SecretsAndConfigs(Generic[K, S]):
         return resolve(
             self._what,
             ref,
-            filter(visibility.is_visible, view.find(self.kind)),
+            (item for item in view.find(self.kind) if _is_shown(view, item)),
             lambda item: () if item.needed_by else (item.spec.name,),
         )
 
@@ -292,6 +293,16 @@ class SecretsAndConfigs(Generic[K, S]):
                 f"{self._what} data must be larger than 0 and less than {self._most + 1} bytes, "
                 f"but is {len(spec.data)} bytes in {spec.name}"
             )
+
+
+def _is_shown(view: View, file: Secret | Config) -> bool:
+    """A version that only a removed stack's history keeps is as hidden as that history."""
+    keepers = view.find(Deployment, file=file.id) if file.needed_by else []
+    role = non_admin_caller()
+    is_withheld = keepers and all(
+        past.is_suspended or not visibility.may_read_deployment(past, role) for past in keepers
+    )
+    return not is_withheld and visibility.is_visible(file)
 
 
 def _check_volumes(view: View, removed: Secret | Config) -> None:

@@ -28,6 +28,7 @@ from manager.deployments import (
     variable_origins,
 )
 from manager.queries.stacks import stack_objects
+from manager.store.node_version_checks import cluster_supports
 from manager.store.view import Tx, View
 
 _LISTED_NAMES_MAX = 10
@@ -59,6 +60,8 @@ def inputs_to_store(view: View, old: Stack | None, spec: StackSpec) -> StackInpu
         marked = approvals.marked_items(before) | changed
     marked &= values.keys()
     inputs = approvals.with_marks(sent, marked)
+    if cluster_supports(view, "removed_stacks"):
+        inputs = replace(inputs, overruled=variable_origins.overruled_values(before, sent))
     given = approvals.merged(approvals.after_change(before, sent, changed, role), marked)
     return replace(inputs, approvals=given if marked else None)
 

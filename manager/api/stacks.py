@@ -94,6 +94,8 @@ class StackSummary(Model, frozen=True, kw_only=True):
     expires_at: dt.datetime | None = None
     deployment: int = 0  # only from `get_earlier_release`
     leftover: StackInputs | None = None  # only from `get_removed`
+    removed: StackSpec | None = None  # likewise: the stack at its removal
+    still_removed: tuple[ServiceSpec, ...] = ()  # see `history.services_still_removed`
     files: tuple[str, ...] = ()  # only from `get_with_files`
 
 
@@ -149,6 +151,9 @@ class Stacks:
         for last in history.list_deployments(view, name)[:1]:
             if last.state != SUCCEEDED:
                 found = replace(found, pending=contents.pending_specs(view, last))
+        found = replace(
+            found, still_removed=tuple(history.services_still_removed(view, name).values())
+        )
         inputs = next((stack.inputs for stack in view.find(Stack, name=name)), None)
         return replace(found, inputs=stack_variables.inputs_for_caller(self._whole(), name, inputs))
 
@@ -173,7 +178,7 @@ class Stacks:
             return self._store.view()
 
     def get_removed(self, name: str) -> StackSummary | None:
-        """Return the variables that a removed stack has left, if the caller may have them."""
+        """Return what a removed stack has left, if the caller may have it."""
         if (caller := non_admin_caller()) and caller.role is not AccessRole.DEPLOY:
             return None
         with acting_as(None):
@@ -182,7 +187,13 @@ class Stacks:
         if leftover is None or name in stack_names(view):
             return None
         inputs = stack_variables.inputs_for_caller(view, name, leftover)
-        return StackSummary(name=name, leftover=inputs)
+        found = StackSummary(name=name)
+        if inputs is not None and any(file.variables for file in inputs.files):
+            # Commands of release 0.7.0 would demand the remembered files of any other project.
+            found = replace(found, leftover=replace(inputs, options=None))
+        if (stack := removed_stacks.readable_stack(view, name)) is not None:
+            found = replace(found, removed=replace(stack, inputs=inputs, file_origins=None))
+        return found
 
     def get_earlier_release(self, name: str, number: int) -> StackSummary:
         """Return a stack as deployment `number` had it, with the services in `pending`.
@@ -368,6 +379,8 @@ class Stacks:
         """Write the compose file, the variables and the labels of a stack."""
         stored = Annotations(name=spec.name, labels=spec.labels)
         old = next(iter(tx.find(Stack, name=spec.name)), None)
+        if old is not None:
+            removed_stacks.forget_history(tx, old.spec.name)
         id = old.id if old is not None else self._ids.new()
         expiry = old.expiry if old is not None else None
         stack = Stack(

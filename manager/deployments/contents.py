@@ -37,6 +37,7 @@ class DeploymentContents(Model, frozen=True, kw_only=True):
     # The services without a number of replicas in the file, and those that keep their current one
     unnumbered: tuple[str, ...] | None = None
     keep_scale: tuple[str, ...] = ()
+    at_removal: StackSpec | None = None  # set if the stack was removed after this deployment
 
 
 _encoder = msgspec.msgpack.Encoder()

@@ -66,6 +66,7 @@ class GarbageCollector:
             self._look_at = self._look_at or now + PAUSE
             return
         self._stirred = False
+        _delete_stacks(tx)
         removed_stacks.delete_without_volumes(tx)
         kept = _delete_files(tx)
         self._look_at = now + PERIOD if kept else None
@@ -90,3 +91,5 @@ def _delete_stacks(tx: Tx) -> None:
     for stack in found:
         if stack.spec.name not in left and not stack.is_removed:
             removed_stacks.retire(tx, stack)
+        elif stack.spec.name in left:  # Docker's client may have taken a removed stack's name
+            removed_stacks.forget_history(tx, stack.spec.name)

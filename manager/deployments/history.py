@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Sequence
 from msgspec.structs import replace
 
 from common.errors import Invalid
+from common.model.caller_context import non_admin_caller
 from common.model.deployment import FAILED, SUCCEEDED, Deployment
 from common.model.extension_labels import SOURCES
 from common.model.service import Service, ServiceSpec
@@ -14,6 +15,7 @@ from common.model.stack_inputs import StackInputs, changed_variable_names
 from common.model.task import Task
 from common.readiness_verdict import VerdictState
 from manager.deployments import contents
+from manager.queries import visibility
 from manager.store.view import View
 
 KEPT = 10
@@ -23,6 +25,19 @@ KEPT_BYTES = 1 << 20  # of one stack's compressed deployments; a usual one has 2
 def list_deployments(view: View, stack: str) -> list[Deployment]:
     """Return the deployments of a stack, newest first."""
     return sorted(view.find(Deployment, stack=stack), key=lambda one: -one.number)
+
+
+def services_still_removed(view: View, stack: str) -> dict[str, ServiceSpec]:
+    """Return the services that went with a removal of the stack, and were not deployed since."""
+    history = list_deployments(view, stack)
+    found: dict[str, ServiceSpec] = {}
+    later: set[str] = set()
+    for past in history:
+        if past.readers is not None and visibility.may_read_deployment(past, non_admin_caller()):
+            removed = contents.unpack(past).at_removal or StackSpec()
+            found = {spec.name: spec for spec in removed.services if spec.name not in later} | found
+        later.update(step.name for step in past.steps if not step.is_pending)
+    return found
 
 
 def expired_deployments(history: Sequence[Deployment]) -> list[Deployment]:
@@ -71,7 +86,7 @@ def old_release_images(view: View, named: Collection[str]) -> list[str]:
         specs += [spec.task_template for spec in (service.spec, service.previous_spec) if spec]
     needed = {spec.container_spec.image for spec in specs if spec.container_spec}
     deployments = sorted(view.all(Deployment), key=lambda deployment: deployment.created_at)
-    for stack in {deployment.stack for deployment in deployments}:
+    for stack in {past.stack for past in deployments if not past.is_suspended}:
         history = list_deployments(view, stack)
         targets = (last_successful(history), last_unsuspected(history), last_other_release(history))
         for deployment in (history[0], *successful_deployments(history)[:1], *targets):
@@ -177,6 +192,11 @@ def rollback_target(history: Sequence[Deployment], stack: str, number: int) -> D
     """Return the deployment `number` for a rollback, or the last good one for 0. Raises Invalid."""
     found = next((one for one in history if one.number == number), None)
     if found := found if number else last_successful(history):
+        if not visibility.may_read_deployment(found, non_admin_caller()):
+            raise Invalid(
+                f"deployment {found.number} is from before the removal of stack {stack}; ask an "
+                "admin, or somebody who had deployed the stack by then"
+            )
         if left := [step.name for step in found.steps if step.is_one_time and not step.is_ready]:
             raise Invalid(
                 f"{left[0]} has not succeeded in deployment {found.number}, and a rollback would "

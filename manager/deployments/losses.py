@@ -6,6 +6,8 @@ The leader does this, so it holds for every client, also for the commands of ear
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from common.errors import Conflict
 from common.model.deployment import Deployment, DeploymentRequest, Loss
 from common.model.stack import StackSpec
@@ -15,6 +17,7 @@ from manager.deployments import (
     file_conflicts,
     left_out_services,
     project_files,
+    returning_stacks,
     unfinished_starts,
     variable_losses,
     version_changes,
@@ -57,6 +60,8 @@ def review_proposal(view: View, proposal: Proposal) -> Review:
     """Complete the spec with what it takes over from the deployed stack, and find its losses."""
     request = proposal.request
     is_rollback = proposal.target is not None
+    if (before := returning_stacks.view_before_removal(view, proposal.spec.name)) is not None:
+        return _review_return(view, before, request)
     if is_rollback:
         spec = data_losses.carry_renames(view, proposal.spec)
         spec = variable_losses.carry_options(view, spec)
@@ -74,6 +79,33 @@ def review_proposal(view: View, proposal: Proposal) -> Review:
     if is_rollback:
         data += version_changes.rollback_losses(view, spec)
     return Review(spec, [*data, *files, *variables], unfinished_starts.find(view, spec.name))
+
+
+def _review_return(view: View, before: View, request: DeploymentRequest) -> Review:
+    """Review the first deployment after a removal against the stack as it was `before`.
+
+    Another project may take the name. So variables and files that would need confirmation count as
+    those of a new stack, with a warning. The history has the ones that they replace.
+    """
+    asked = returning_stacks.with_logins(before, request.stack)
+    spec, replaced = variable_losses.review_deployment(
+        before, asked, overwrite=request.overwrite_env
+    )
+    if replaced:
+        spec, _ = variable_losses.review_deployment(before, asked, overwrite=True)
+    if not request.overwrite_env:
+        replaced += variable_losses.replaced_pins(before, spec)
+    way_back = f"`shoal stack rollback {spec.name}` brings back the values from before the removal"
+    warnings = [replace(loss, keep="", otherwise=f"{loss.text}; {way_back}") for loss in replaced]
+    merged, files = project_files.complete(before, spec, request.accepted_losses, is_rollback=False)
+    if stopping := [loss for loss in files if not loss.otherwise]:
+        text = f"{stopping[0].subject} is not as before the removal; this checkout's files count"
+        warnings.append(replace(stopping[0], text=text, keep="", otherwise=text))
+        merged, files = project_files.complete(view, spec, (), is_rollback=False)
+    spec = returning_stacks.with_kept_data(before, merged)
+    spec = file_conflicts.carry_choices(before, spec, is_rollback=False)
+    data = data_losses.find(view, spec, prune=request.prune, is_rollback=False)
+    return Review(spec, [*data, *files, *warnings], unfinished_starts.find(view, spec.name))
 
 
 def check_accepted(losses: Sequence[Loss], accepted: Collection[str]) -> None:

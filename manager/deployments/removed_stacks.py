@@ -1,7 +1,8 @@
-"""Keeps the variables of a removed stack for as long as it has volumes.
+"""Keeps the variables and the history of a removed stack for as long as it has volumes.
 
-They may be the only copy of the passwords for those files. They are not the `inputs` of a new stack
-with that name: only a command that asks for them gets them, and sends what its checkout lacks.
+The variables may be the only copy of the passwords for those files. They are not the `inputs` of a
+new stack with that name: only a command that asks for them gets them. The deployments are
+suspended: `history.list_deployments` lacks them until one of their readers deploys again.
 """
 
 from msgspec.structs import replace
@@ -9,17 +10,26 @@ from msgspec.structs import replace
 from common.model.audit import caller_key
 from common.model.base import Annotations
 from common.model.caller_context import non_admin_caller
-from common.model.deployment import Deployment
-from common.model.stack import LeftoverVariables, Stack
+from common.model.deployment import OVERTAKEN, RUNNING, Deployment
+from common.model.stack import LeftoverVariables, Stack, StackSpec
 from common.model.stack_inputs import StackInputs
 from common.model.volume import VolumeRecord
+from manager.deployments import contents, history
+from manager.queries.stacks import stack_names
+from manager.store.node_version_checks import cluster_supports
 from manager.store.view import Tx, View
 
 
 def retire(tx: Tx, stack: Stack) -> None:
-    """Delete the deployments of `stack`, and all of its own object but the variables that stay."""
+    """Replace `stack` with what stays of it. Call this before its objects are removed."""
     name = stack.spec.name
     leftover = _leftover_after_removal(tx, stack)
+    if leftover is None or name in stack_names(tx):
+        forget_history(tx, name)
+    # The variables may be those of an earlier namesake, whose readers are others.
+    is_own = leftover is not None and _readers(tx, stack).issuperset(leftover.readers)
+    if leftover is not None and is_own and cluster_supports(tx, "removed_stacks"):
+        _suspend_history(tx, name, leftover.readers)
     for deployment in tx.find(Deployment, stack=name):
         tx.delete(Deployment, deployment.id)
     if leftover is None:
@@ -28,10 +38,48 @@ def retire(tx: Tx, stack: Stack) -> None:
         tx.put(Stack(id=stack.id, spec=Annotations(name=name), leftover=leftover))
 
 
+def _suspend_history(tx: Tx, name: str, readers: tuple[str, ...]) -> None:
+    for index, past in enumerate(history.list_deployments(tx, name)):
+        kept = replace(past, is_suspended=True)
+        if index == 0:
+            stored = contents.unpack(past)
+            stack = contents.snapshot_stack(tx, name)
+            # Docker's client has removed the services one by one.
+            stack = replace(stack, services=stack.services or stored.stack.services)
+            kept = replace(kept, packed=contents.pack(replace(stored, at_removal=stack)))
+        if past.state == RUNNING:
+            kept = replace(kept, state=OVERTAKEN, finished_at=tx.now, error="the stack was removed")
+        tx.put(kept if past.readers is not None else replace(kept, readers=readers))
+
+
+def readable_stack(view: View, name: str) -> StackSpec | None:
+    """Return the stack `name` as it was at its removal, if the caller may continue it."""
+    suspended = view.find(Deployment, removed_stack=name)
+    if not suspended or readable_leftover(view, name) is None or name in stack_names(view):
+        return None
+    return contents.unpack(max(suspended, key=lambda past: past.number)).at_removal
+
+
+def resume_history(tx: Tx, name: str) -> bool:
+    """Give a removed stack its deployments back, if the caller may continue it."""
+    if readable_stack(tx, name) is None:
+        return False
+    for past in tx.find(Deployment, removed_stack=name):
+        tx.put(replace(past, is_suspended=False))
+    return True
+
+
+def forget_history(tx: Tx, name: str) -> None:
+    """Delete the suspended deployments. They say nothing of volumes that a namesake has used."""
+    for past in tx.find(Deployment, removed_stack=name):
+        tx.delete(Deployment, past.id)
+
+
 def delete_without_volumes(tx: Tx) -> None:
     """Delete what is left of the removed stacks whose last volume has gone."""
     keepers = [stack for stack in tx.all(Stack) if stack.leftover is not None]
     for stack in (stack for stack in keepers if not _has_volumes(tx, stack.spec.name)):
+        forget_history(tx, stack.spec.name)
         if stack.is_removed and stack.expiry is None:
             tx.delete(Stack, stack.id)
         else:  # a namesake, or an expiry that has not ended
@@ -43,7 +91,8 @@ def leftover_beside(view: View, name: str, inputs: StackInputs | None) -> Leftov
 
     A namesake without variables, as from a sender who could not read them, replaces nothing.
     """
-    return None if _has_variables(inputs) else _leftover(view, name)
+    leftover = None if _has_variables(inputs) else _leftover(view, name)
+    return leftover if leftover is not None and _has_variables(leftover.inputs) else None
 
 
 def readable_leftover(view: View, name: str) -> StackInputs | None:
@@ -74,14 +123,23 @@ def _has_variables(inputs: StackInputs | None) -> bool:
 
 def _leftover_after_removal(view: View, stack: Stack) -> LeftoverVariables | None:
     name = stack.spec.name
-    if stack.inputs is None or not _has_variables(stack.inputs):
-        return _leftover(view, name)
     if not _has_volumes(view, name):
         return None
-    readers = {caller_key(past.via, past.by) for past in view.find(Deployment, stack=name)}
-    readers.update(line.stored_by for file in stack.inputs.files for line in file.variables)
-    inputs = replace(stack.inputs, template=None, scopes={}, fixed={}, options=None)
-    return LeftoverVariables(inputs=inputs, readers=tuple(sorted(readers - {""})))
+    keeps_history = cluster_supports(view, "removed_stacks") and view.has(Deployment, stack=name)
+    if not _has_variables(stack.inputs) and (stack.leftover is not None or not keeps_history):
+        return stack.leftover
+    inputs = replace(stack.inputs or StackInputs(), template=None, scopes={}, fixed={})
+    if not keeps_history:
+        inputs = replace(inputs, options=None)
+    return LeftoverVariables(inputs=inputs, readers=tuple(sorted(_readers(view, stack))))
+
+
+def _readers(view: View, stack: Stack) -> set[str]:
+    readers = {
+        caller_key(past.via, past.by) for past in view.find(Deployment, stack=stack.spec.name)
+    }
+    files = stack.inputs.files if stack.inputs is not None else ()
+    return readers.union(line.stored_by for file in files for line in file.variables) - {""}
 
 
 def _has_volumes(view: View, stack: str) -> bool:

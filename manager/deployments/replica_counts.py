@@ -25,22 +25,29 @@ def stored_unset_replicas(stored: DeploymentContents) -> tuple[str, ...]:
 
 def services_keeping_scale(view: View, stack: str, names: Collection[str]) -> tuple[str, ...]:
     """Return those of `names` for which the last deployment has named no number either."""
-    before = {
-        n
-        for last in history.list_deployments(view, stack)[:1]
-        for n in stored_unset_replicas(contents.unpack(last))
-    }
+    deployments = history.list_deployments(view, stack)
+    before = {n for last in deployments[:1] for n in stored_unset_replicas(contents.unpack(last))}
+    removed = set(history.services_still_removed(view, stack))
+    for past in deployments if removed else ():
+        stored = contents.unpack(past)
+        before |= removed.intersection(stored_unset_replicas(stored))
+        removed -= {spec.name for spec in stored.stack.services}
     return tuple(name for name in names if name in before)
 
 
 def with_current_replicas(view: View, stack: StackSpec, names: Collection[str]) -> StackSpec:
     """Give the services `names` the numbers that they have now."""
     names = set(names)
+    removed = history.services_still_removed(view, stack.name) if names else {}
 
     def scaled(spec: ServiceSpec) -> ServiceSpec:
         found = view.find(Service, name=spec.name.lower()) if spec.name in names else []
         if found and found[0].spec.mode.name == "replicated":
             return replace(spec, mode=found[0].spec.mode)
+        last = removed.get(spec.name) if spec.name in names and not found else None
+        # Scripts scale to 0 before a removal, and expect the next deployment to start everything.
+        if last is not None and last.mode.replicated and last.mode.replicated.replicas:
+            return replace(spec, mode=last.mode)
         return spec
 
     return replace(stack, services=tuple(map(scaled, stack.services)))

@@ -75,6 +75,19 @@ def _pins_left_behind(
     ]
 
 
+def replaced_pins(view: View, spec: StackSpec) -> list[Loss]:
+    """Return the values of `stack env` in whose place `spec` has those of an env file."""
+    stored = next((stack.inputs for stack in view.find(Stack, name=spec.name)), None)
+    sent = variables_by_place(spec.inputs or StackInputs())
+    names = {
+        line.name
+        for place, line in variables_by_place(stored or StackInputs()).items()
+        if line.is_pinned and sent.get(place, line).text != line.text
+    }
+    text = "gets the env file's new value, in place of that of `shoal stack env`"
+    return [Loss(kind=VARIABLE, subject=name, text=f"{name} {text}") for name in sorted(names)]
+
+
 def carry_options(view: View, spec: StackSpec) -> StackSpec:
     """Return the `spec` of a rollback with today's options, if its own are not known."""
     stored = next((stack.inputs for stack in view.find(Stack, name=spec.name)), None)

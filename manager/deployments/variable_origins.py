@@ -13,9 +13,18 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from common.model.deployment import VARIABLE, Loss
-from common.model.stack_inputs import PROJECT, EnvFile, EnvVariable, StackInputs, variables_by_place
+from common.model.stack_inputs import (
+    MARK_LENGTH,
+    PROJECT,
+    EnvFile,
+    EnvVariable,
+    StackInputs,
+    value_mark,
+    variables_by_place,
+)
 
 _UNKNOWN = "unknown:an earlier deployment"  # no caller has this name
+_MARKS_MAX = 32
 _KEEP = "to deploy with the stored values, add: --keep-env"
 
 
@@ -102,13 +111,34 @@ def to_store(stored: StackInputs, sent: Sending, *, overwrite: bool) -> StackInp
     return replace(sent.inputs, files=tuple(files))
 
 
+def overruled_values(stored: StackInputs, sent: StackInputs) -> dict[str, tuple[str, ...]]:
+    """Return `StackInputs.overruled` for `sent`, by which an outdated env file is recognized.
+
+    A pin from before release 0.8.0 has no entry until a checkout reports the value of its file.
+    """
+    before: dict[str, list[EnvVariable]] = {}
+    for line in variables_by_place(stored).values():
+        before.setdefault(line.name, []).append(line)
+    found = {}
+    for pin in (line for line in variables_by_place(sent).values() if line.is_pinned):
+        lines = before.get(pin.name, [])
+        is_known = pin.name in stored.overruled or pin.name in sent.overruled
+        if is_known or not any(line.is_pinned for line in lines):
+            marks = [*stored.overruled.get(pin.name, ()), *sent.overruled.get(pin.name, ())]
+            marks += [value_mark(line.text) for line in lines if line.text != pin.text]
+            marks = list(dict.fromkeys(mark[:MARK_LENGTH] for mark in marks))
+            del marks[_MARKS_MAX // 2 : -_MARKS_MAX // 2]  # files tend to have the first values
+            found[pin.name] = tuple(marks)
+    return found
+
+
 def without_origins(inputs: StackInputs) -> StackInputs:
     """Return `inputs` without its options, and without the sources and authors of its values."""
     files = []
     for file in inputs.files:
         lines = tuple(replace(line, source="", stored_by="") for line in file.variables)
         files.append(EnvFile(path=file.path, variables=lines))
-    return replace(inputs, files=tuple(files), options=None)
+    return replace(inputs, files=tuple(files), options=None, overruled={})
 
 
 def keep_unused(stored: StackInputs, sent: Sending) -> StackInputs:

@@ -39,7 +39,8 @@ _HAS_FAILED = "has failed since its release"
 
 def deployment_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     view, now = snapshot.view, snapshot.now
-    stacks = {past.stack for past in view.all(Deployment) if past.verdict is not VerdictState.READY}
+    current = (past for past in view.all(Deployment) if not past.is_suspended)
+    stacks = {past.stack for past in current if past.verdict is not VerdictState.READY}
     for stack in sorted(stacks):
         deployments = history.list_deployments(view, stack)
         latest = deployments[0]
@@ -159,7 +160,7 @@ def release_error_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     recent = (
         past for past in view.all(Deployment) if past.finished_at and now - past.finished_at < KEPT
     )
-    for stack in sorted({deployment.stack for deployment in recent}):
+    for stack in sorted({past.stack for past in recent if not past.is_suspended}):
         deployments = history.list_deployments(view, stack)
         release = deployments[0]
         if release.state != SUCCEEDED or release.finished_at is None or len(deployments) == 1:

@@ -176,6 +176,8 @@ class Orchestrator:
             service = view.get(Service, id)
             if service is None or group_majority.find_group(view, service) is not None:
                 continue
+            if service.anonymous_volumes:
+                continue  # the last leader may have stored a first write without acting on it
             tracker = yield from SlotTracker.from_tasks(
                 self._context(view, service, ZERO_TIME), own
             )
@@ -337,6 +339,8 @@ class Orchestrator:
         id = context.service.id
         if left:
             self._dirty[id] = None
+        if context.stop_held_until is not None:  # its end concerns all slots
+            return
         if context.service.stopped_at or any(tx.get(Task, task.id) is None for task in left):
             return
         tracker = SlotTracker(context, task_plan)
@@ -427,6 +431,7 @@ class Orchestrator:
                 self._dirty[task.service_id] = None
                 self._note(task)
             has_other_volumes = task.status.anonymous_volumes != old.status.anonymous_volumes
+            has_other_volumes |= task.status.unwritten_volumes != old.status.unwritten_volumes
             if task.status.image_env != old.status.image_env or (has_other_volumes and task.stack):
                 self._dirty[task.service_id] = None
             frees = _lets_old_stop(old, task, is_updating=task.service_id in self._updating)

@@ -42,6 +42,14 @@ GATES: dict[str, Gate] = {
     "partial_deployments": Gate(
         "0.8.0", "deployments of single services", fields={"Deployment": ("left_out",)}
     ),
+    "removed_stacks": Gate(
+        "0.8.0",
+        "histories of removed stacks",
+        fields={
+            "Deployment": ("is_suspended", "readers"),
+            "Stack": ("inputs.overruled", "leftover.inputs.overruled"),
+        },
+    ),
     "overlay_check": Gate(
         "0.8.0",
         "overlay checks of new nodes",

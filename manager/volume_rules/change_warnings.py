@@ -77,6 +77,7 @@ def _check_change(view: View, service: Service, *, lists_losses: bool) -> Iterat
         if (
             is_bound
             and is_out_of_reach
+            and volume not in local_volumes.unwritten_names(service)
             and not (record.is_bind_mount and homes.is_used_only_by_others(view, service, record))
         ):
             yield Problem.for_service(
@@ -91,6 +92,7 @@ def _check_change(view: View, service: Service, *, lists_losses: bool) -> Iterat
     yield from _check_paths_outside(view, service)
     yield from _check_bind_mounts(view, service)
     yield from _check_scaled_bind_mounts(view, service)
+    yield from _check_gathered_replicas(view, service)
     yield from _check_other_owners(view, service)
 
 
@@ -219,6 +221,27 @@ def _check_scaled_bind_mounts(view: View, service: Service) -> Iterator[Problem]
         )
 
 
+def _check_gathered_replicas(view: View, service: Service) -> Iterator[Problem]:
+    """Yield a problem when a volume begins to keep replicas on one node, unasked."""
+    is_spread = consumers.is_always_on(service) and local_volumes.max_concurrent_tasks(service) > 1
+    if not is_spread or sharing.policy_label(service):
+        return
+    volumes = sorted(sharing.volumes_holding_all_tasks(view, service))
+    if not any(consumers.writable_mounts(service, volume) for volume in volumes):
+        return
+    tasks = (task for name in volumes for task in consumers.tasks_mounting(view, service, name))
+    slots = {task.slot for task in tasks if task.status.container_status}
+    if len(slots) >= min(len(local_volumes.initial_slots(service)), 2):
+        return
+    spec = service.spec.task_template
+    if sum(nodes.constraints_allow(view, node.id, spec) for node in view.all(Node)) > 1:
+        yield Problem.for_service(
+            service,
+            f"has all replicas on the node of its volume {volumes[0]}, so they fail together",
+            "if each node may have its own files: " + set_policy_remedy(service, PER_NODE),
+        )
+
+
 def _check_sharing(
     view: View, service: Service, record: VolumeRecord, others: list[Service]
 ) -> Iterator[Problem]:
@@ -288,11 +311,14 @@ def _predecessors(view: View, service: Service) -> list[Service]:
     stack = consumers.service_stack(service.spec)
     if not stack or not local_volumes.has_local_data(service.spec.task_template):
         return []
-    return [
+    removed = [
         other
         for other in view.all(Service)
         if other.pending_delete and consumers.service_stack(other.spec) == stack
     ]
+    # After `down` and `up`, each service follows its namesake, and none was renamed.
+    namesakes = [other for other in removed if other.spec.name == service.spec.name]
+    return namesakes or [one for one in removed if not view.find(Service, name=one.spec.name)]
 
 
 def _check_left_anonymous_volumes(view: View, service: Service) -> Iterator[Problem]:

@@ -329,7 +329,7 @@ class StackRoutes:
         stacks = leading_manager(self._daemon).api.stacks
         name = request.match_info["name"]
         answer: dict[str, object] = {"Parts": await stacks.remove(name)}
-        if stacks.get_removed(name) is not None:
+        if (removed := stacks.get_removed(name)) is not None and removed.leftover is not None:
             answer["KeepsVariables"] = True
         return json_response(answer)
 
