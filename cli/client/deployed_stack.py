@@ -35,6 +35,9 @@ def fetch_deployed_stack(
             release=history.get("Release", ""),
         )
     stack = ignore_not_found(lambda: client.get(stack_path(name), inputs=True, removed=True))
+    if stack and "Removed" in stack:
+        specs = {spec["Name"]: spec for spec in stack["Removed"].get("Services", ())}
+        cluster = cluster._replace(removed=stack["Removed"], still_removed=specs)
     if stack and "Leftover" in stack:
         return cluster._replace(leftover=msgspec.convert(stack["Leftover"], StackInputs))
     if not stack or not (stack.get("Services") or "Inputs" in stack):
@@ -43,6 +46,13 @@ def fetch_deployed_stack(
     specs = {service["Spec"]["Name"]: service["Spec"] for service in services}
     image_env = {service["Spec"]["Name"]: service.get("ImageEnv") or () for service in services}
     return _with_summary(cluster, stack)._replace(services=specs, image_env=image_env)
+
+
+def as_before_removal(deployed: DeployedStack) -> DeployedStack:
+    """Return a removed stack as it was, so that its next deployment makes the same choices."""
+    if deployed.removed is None:
+        return deployed
+    return _with_summary(deployed, deployed.removed)._replace(services=deployed.still_removed)
 
 
 def fetch_earlier_release(
@@ -65,6 +75,7 @@ def _with_summary(cluster: DeployedStack, stack: Mapping[str, Any]) -> DeployedS
         source=stack.get("Source", ""),
         inputs=msgspec.convert(stack.get("Inputs"), StackInputs | None),
         pending={spec["Name"]: spec for spec in stack.get("Pending", ())},
+        still_removed={spec["Name"]: spec for spec in stack.get("StillRemoved", ())},
         expires_at=stack.get("ExpiresAt", ""),
         has_stopped_services="Stopped" in stack,
     )

@@ -12,7 +12,7 @@ import click
 from msgspec.structs import replace
 
 from cli.client.client import Client
-from cli.client.deployed_stack import fetch_deployed_stack
+from cli.client.deployed_stack import as_before_removal, fetch_deployed_stack
 from cli.client.errors import CliError
 from cli.deploy import copied_variables, remembered_options, untrusted_values
 from cli.deploy.remembered_options import GivenOptions
@@ -61,9 +61,10 @@ def read_checkout(
     deployed, name = _fetch_stack(client, request, given, read)
     if env_from in ("", name):
         raise click.UsageError("--env-from needs the name of another stack")
-    stored = deployed.inputs
-    if deployed.leftover is not None and env_from is None:
-        stored = deployed.leftover
+    deployed = as_before_removal(deployed)
+    stored = deployed.inputs or deployed.leftover
+    if deployed.removed is not None or deployed.leftover is not None:
+        stored = _inherited(stored, request.directory) if env_from is None else None
         request = replace(request, is_leftover=True)
     if stored is not None and trust_env:
         stored = _trusted(stored)
@@ -143,6 +144,14 @@ def _fetch_stack(
         except Invalid as in_files:  # both, as the cluster may have what the files lack
             error.args = (f"{in_files}\nError: {error}",)
         raise
+
+
+def _inherited(leftover: StackInputs | None, directory: Path) -> StackInputs | None:
+    """Return a removed stack's inputs; without its options, if this is another project."""
+    if leftover is None or leftover.options is None:
+        return leftover
+    is_same = remembered_options.can_repeat(leftover.options, directory, os.path.exists)
+    return leftover if is_same else replace(leftover, options=None)
 
 
 def _trusted(inputs: StackInputs) -> StackInputs:

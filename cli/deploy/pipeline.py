@@ -38,6 +38,8 @@ from common.release_versions import FIRST, is_older
 if TYPE_CHECKING:
     from cli.project_paths.resolve_mounts import ResolvedPath
 
+_OVERRULED_RELEASE = "0.8.0"  # earlier leaders refuse `StackInputs.overruled`
+
 
 class Choices(NamedTuple):
     """The options that change what a project becomes."""
@@ -139,6 +141,8 @@ def _inputs(
             build_digests=build_settings.digests(project.name, builds),
             build_variables=build_settings.given_variables(project, builds),
         )
+    if project.is_on_disk and not is_older(deployed.release or FIRST, _OVERRULED_RELEASE):
+        inputs = replace(inputs, overruled=project.env_store.overruled)
     return dict(to_builtins(inputs))
 
 

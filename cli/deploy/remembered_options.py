@@ -85,6 +85,15 @@ def recall(
     return Recalled(options, flags)
 
 
+def can_repeat(stored: ContentOptions, directory: Path, exists: Callable[[Path], bool]) -> bool:
+    """Whether the checkout in `directory` has the compose files of `stored`."""
+    try:
+        _find_base(_repeatable(stored.files, directory, exists), directory, exists)
+    except Invalid:
+        return False
+    return True
+
+
 def to_remember(options: ContentOptions, directory: Path, root: Path) -> ContentOptions:
     """Return `options` with paths that hold in other checkouts. `root` has the compose file."""
     base = directory if options.files and root.is_relative_to(directory) else root

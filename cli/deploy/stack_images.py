@@ -47,6 +47,7 @@ def pin_stack_images(
     `policies` are by the services' names. `when` is the value of --resolve-image.
     """
     now = dt.datetime.now(dt.UTC)
+    deployed = deployed._replace(services={**deployed.still_removed, **deployed.services})
     actions = {
         spec["Name"]: _choose(spec, deployed, when, policies.get(spec["Name"]), now)
         for spec in services

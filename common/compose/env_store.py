@@ -9,7 +9,7 @@ from common.compose.decode_text import ReadFile, read_text
 from common.compose.env_files import EnvLine
 from common.compose.interpolation import variable_names
 from common.errors import Invalid
-from common.model.stack_inputs import PROJECT, EnvFile, Scope, StackInputs
+from common.model.stack_inputs import PROJECT, EnvFile, Scope, StackInputs, value_mark
 
 
 class EnvStore:
@@ -29,14 +29,15 @@ class EnvStore:
         """With `overwrite`, a file of the checkout replaces the stored one as a whole.
 
         With `keep`, the checkout's version of a stored file is not read. With `is_leftover`,
-        `inputs` are those of a removed stack, and give way to the checkout's files.
+        `inputs` are those of a removed stack, whose pins give way to newly written values.
         """
         self.keeps_stored = keep and inputs is not None
         self.inputs = inputs
         self.root = Path("/")
         self.chosen: dict[str, list[EnvLine]] = {}
         self.missing: set[str] = set()  # the files that the checkout lacks
-        self.overruled: dict[str, None] = {}  # pinned variables that differ in the checkout
+        # The pinned variables that differ in the checkout, with the marks of its values
+        self.overruled: dict[str, tuple[str, ...]] = {}
         self.untrusted: set[EnvLine] = set()  # chosen lines that only the role deploy has written
         self.project_files: list[str] = []
         self.sources: dict[str, list[str]] = {}  # for each key, the paths that were read
@@ -100,12 +101,15 @@ class EnvStore:
         stored = self._stored.get(key, [])
         if local is None or self._overwrite:
             return list(stored if local is None else local)
+        texts = {one.name: one.text for one in local}
         if self._is_leftover:
-            stored = self._unpin_leftover(key, {line.name for line in local})
+            self._unpin(self._newly_written(texts))
+            stored = self._stored.get(key, [])
         every = (*self._stored.get(PROJECT, ()), *stored)
         pins = {one.name: one for one in every if one.is_pinned}
-        texts = {one.name: one.text for one in local}
-        self.overruled |= {n: None for n in pins if n in texts and texts[n] != pins[n].text}
+        for name, pin in pins.items():
+            if texts.get(name, pin.text) != pin.text:
+                self.overruled[name] = (*self.overruled.get(name, ()), value_mark(texts[name]))
         # A line that has left an env_file is removed. But a variable that the compose file still
         # uses is more likely one that this checkout has not heard of.
         kept = [
@@ -117,12 +121,18 @@ class EnvStore:
             *(one for one in kept if variable_names(one.text or "")),
         ]
 
-    def _unpin_leftover(self, key: str, names: Collection[str]) -> list[EnvLine]:
-        """Let the checkout's `names` beat the pins. Return the other pins of the file `key`.
+    def _newly_written(self, texts: Mapping[str, str | None]) -> set[str]:
+        """Return the pinned variables for which a file has a value that the stack has never met."""
+        known = self.inputs.overruled if self.inputs is not None else {}
+        stored = {(line.name, line.text) for lines in self._stored.values() for line in lines}
+        return {
+            name
+            for name, text in texts.items()
+            if text and name in known and (name, text) not in stored
+            if value_mark(text) not in known[name]
+        }
 
-        No file has their values, so they stay even in a checkout that has the file.
-        """
-
+    def _unpin(self, names: Collection[str]) -> None:
         def unpinned(lines: Iterable[EnvLine]) -> list[EnvLine]:
             return [
                 line._replace(is_pinned=False) if line.name in names else line for line in lines
@@ -131,7 +141,6 @@ class EnvStore:
         self._stored = {path: unpinned(lines) for path, lines in self._stored.items()}
         if PROJECT in self.chosen:
             self.chosen[PROJECT] = unpinned(self.chosen[PROJECT])
-        return [line for line in self._stored.get(key, ()) if line.is_pinned]
 
 
 def stored_env_lines(file: EnvFile) -> list[EnvLine]:

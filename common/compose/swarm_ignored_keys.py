@@ -39,6 +39,8 @@ class DeployedStack(NamedTuple):
     release: str = ""  # as which the cluster works; "": before 0.6.0
     image_env: Mapping[str, Sequence[str]] = {}  # `Service.image_env`, by the services' names
     leftover: StackInputs | None = None  # the variables of a removed stack of this name
+    removed: Mapping[str, Any] | None = None  # that stack, as it was at its removal
+    still_removed: Mapping[str, Spec] = {}  # services that no deployment has brought back since
     expires_at: str = ""
     has_stopped_services: bool = False
 

@@ -182,6 +182,7 @@ def logs(
     help="Do not ask. Ignore missing stacks, and old copies of volumes on nodes that are down.",
 )
 @click.option("-y", "--yes", is_flag=True, help="Do not ask before removing volumes.")
+@ignored_flags("--remove-orphans")
 @click.argument("names", metavar="STACK...", nargs=-1, required=True)
 @pass_client
 def remove(client: Client, volumes: bool, force: bool, yes: bool, names: tuple[str, ...]) -> None:
@@ -194,6 +195,7 @@ def remove(client: Client, volumes: bool, force: bool, yes: bool, names: tuple[s
     from cli.commands.stacks import stack_removal
 
     client.require_shoal_daemon()
+    stack_removal.check_names(client, names)
     act: stack_removal.Removal = stack_removal.remove_keeping_volumes
     if volumes:
         act = functools.partial(stack_removal.remove_with_volumes, is_confirmed=yes, force=force)

@@ -35,6 +35,7 @@ from common.compose.swarm_ignored_keys import DeployedStack
 from common.compose.variable_usage import referenced_variables, secret_variables, service_env_files
 from common.errors import Invalid
 from common.model.stack_inputs import PROJECT, EnvFile, EnvVariable, StackInputs
+from common.release_versions import FIRST, is_older
 
 VALUE_BYTES_MAX = 120 << 10  # Linux starts no process with a variable of 128 KiB
 _NAME = re.compile(r"[\w.\-\[\]]{1,256}")
@@ -260,6 +261,8 @@ def _deploy(
             )
         fmt.show_warnings({"Warnings": warnings})
         request: dict[str, Any] = {"Stack": spec, "Prune": False}
+        if not is_older(deployed.release or FIRST, "0.8.0"):  # earlier leaders refuse the field
+            request["OnlyVariables"] = True
         losses = preflight.check(client, request, may_wait=waiting.detach)
     consent.confirm(losses, is_accepted=accept_losses)
     verb = "unset" if None in changes.values() else "set"

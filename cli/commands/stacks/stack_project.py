@@ -23,6 +23,7 @@ from cli.deploy.stack_images import pin_stack_images
 from cli.output import format as fmt
 from common.compose import stack_spec
 from common.compose.project import Project
+from common.compose.swarm_ignored_keys import DeployedStack
 from common.errors import Invalid
 from common.model.deployment import Loss
 
@@ -205,6 +206,11 @@ def _review_checkout(
     losses = []
     if not options.overwrite_env:
         losses = checkout_losses.find_losses(checkout, stack.spec, built)
+    if checkout.deployed.removed is not None:
+        # Another project may take the name, so what only a removed stack loses stops no script.
+        as_new = checkout._replace(deployed=DeployedStack())
+        anyway = checkout_losses.find_losses(as_new, stack.spec, built)
+        losses = [loss for loss in losses if loss in anyway]
     doubts = checkout_losses.find_doubts(checkout, options.given, stack.spec, built, losses)
     fmt.show_warnings({"Warnings": list(checkout_losses.dropped_file_warnings(checkout))})
     emptied = checkout_losses.emptied_argument_warnings(checkout, built)

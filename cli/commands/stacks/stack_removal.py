@@ -2,14 +2,14 @@
 
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from http import HTTPStatus
 from typing import Any
 
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError
+from cli.client.errors import ApiError, CliError
 from cli.commands.volumes import volume_copies
 from cli.deploy import consent
 from cli.output import format as fmt
@@ -28,6 +28,24 @@ class _StackNotFound(ApiError):
     """The daemon has no such stack, or none that the user's role may see."""
 
 
+def check_names(client: Client, names: Sequence[str]) -> None:
+    """Raise CliError if a name means a service, as in `docker compose down SERVICE`."""
+    if len(names) < 2:
+        return
+    stacks = {stack["Name"] for stack in client.get("/shoal/stacks")}
+    others = [name for name in names if name not in stacks]
+    for stack in (name for name in names if others and name in stacks):
+        services = client.get("/services", filters={"label": [f"{STACK}={stack}"]})
+        full_names = {service["Spec"]["Name"] for service in services}
+        for name in others:
+            for full in full_names & {name, f"{stack}_{name}"}:
+                raise CliError(
+                    f"nothing was removed: {name} is not a stack, but a service of {stack}\n"
+                    f"To stop it: shoal stack stop {stack} {full.removeprefix(f'{stack}_')}\n"
+                    f"To remove it: shoal service rm {full}"
+                )
+
+
 def remove_if_present(remove: Removal, client: Client, stack: str) -> None:
     """Call `remove`, and accept that the stack is gone, as after its expiry. Raises ApiError."""
     try:
@@ -44,6 +62,7 @@ def remove_keeping_volumes(client: Client, stack: str) -> None:
         copies = fetch_volume_copies(client, stack=stack)
     own = [copy for copy in copies if copy["Stack"] == stack]
     remedy = f"To remove them with their files: shoal stack rm --volumes {stack}"
+    variables = _stored_variables(client, stack)
     try:
         keeps_variables = _remove_objects(client, stack)
     except _StackNotFound as error:
@@ -56,6 +75,8 @@ def remove_keeping_volumes(client: Client, stack: str) -> None:
     if keeps_variables:
         see = f"see: shoal stack env ls {stack}"
         click.echo(f"Note: the stored variables stay as long as the volumes; {see}", err=True)
+    elif not own or client.get("/shoal/whoami")["Role"] == "admin":
+        _note_deleted(variables)  # to a role, they may only be hidden
     _note_others(copies, stack)
 
 
@@ -64,6 +85,7 @@ def remove_with_volumes(client: Client, stack: str, *, is_confirmed: bool, force
     before = fetch_volume_copies(client, stack=stack)
     if not (is_confirmed or force) and consent.has_terminal():
         _confirm([copy for copy in before if copy["Stack"] == stack], stack)
+    variables = _stored_variables(client, stack)
     try:
         _remove_objects(client, stack)
     except _StackNotFound:
@@ -87,6 +109,8 @@ def remove_with_volumes(client: Client, stack: str, *, is_confirmed: bool, force
         except ApiError as error:
             errors.append(str(error))
             may_pass |= error.status != HTTPStatus.FORBIDDEN
+    if variables and not errors and not _stored_variables(client, stack):
+        _note_deleted(variables)
     _note_others(before, stack)
     if may_pass:
         errors.append(f"not all volumes are gone; to finish: shoal stack rm --volumes {stack}")
@@ -120,6 +144,23 @@ def _remove_objects(client: Client, stack: str) -> bool:
         raise
     show_object_changes(answer["Parts"])
     return bool(answer.get("KeepsVariables"))
+
+
+def _stored_variables(client: Client, stack: str) -> list[str]:
+    """Return the names of the stack's variables; those of `stack env` first."""
+    found = {}
+    with contextlib.suppress(ApiError):  # notes are no reason to keep the stack
+        found = client.get(f"/shoal/stacks/{stack}", inputs=True, removed=True)
+    files = (found.get("Inputs") or found.get("Leftover") or {}).get("Files", ())
+    lines = [line for file in files for line in file.get("Variables", ()) if line.get("Text")]
+    lines.sort(key=lambda line: (not line.get("IsPinned"), line["Name"]))
+    return list(dict.fromkeys(line["Name"] for line in lines))
+
+
+def _note_deleted(variables: Sequence[str]) -> None:
+    if variables:
+        text = f"Note: the stored values of {fmt.truncated_list(variables, 20)} are deleted"
+        click.echo(fmt.replace_control_chars(text), err=True)
 
 
 def _note_others(copies: Copies, stack: str) -> None:
