@@ -36,7 +36,7 @@ def fetch_deployed_stack(
         )
     stack = ignore_not_found(lambda: client.get(stack_path(name), inputs=True, removed=True))
     if stack and "Removed" in stack:
-        specs = {spec["Name"]: spec for spec in stack["Removed"].get("Services", ())}
+        specs = {spec["Name"]: spec for spec in stack.get("StillRemoved", ())}
         cluster = cluster._replace(removed=stack["Removed"], still_removed=specs)
     if stack and "Leftover" in stack:
         return cluster._replace(leftover=msgspec.convert(stack["Leftover"], StackInputs))
@@ -52,7 +52,9 @@ def as_before_removal(deployed: DeployedStack) -> DeployedStack:
     """Return a removed stack as it was, so that its next deployment makes the same choices."""
     if deployed.removed is None:
         return deployed
-    return _with_summary(deployed, deployed.removed)._replace(services=deployed.still_removed)
+    specs = {spec["Name"]: spec for spec in deployed.removed.get("Services", ())}
+    before = _with_summary(deployed, deployed.removed)
+    return before._replace(services=specs, still_removed=deployed.still_removed)
 
 
 def fetch_earlier_release(

@@ -192,7 +192,9 @@ class Stacks:
             # Commands of release 0.7.0 would demand the remembered files of any other project.
             found = replace(found, leftover=replace(inputs, options=None))
         if (stack := removed_stacks.readable_stack(view, name)) is not None:
-            found = replace(found, removed=replace(stack, inputs=inputs, file_origins=None))
+            stack = replace(stack, inputs=inputs, file_origins=None)
+            specs = history.services_still_removed(view, name).values()
+            found = replace(found, removed=stack, still_removed=tuple(specs))
         return found
 
     def get_earlier_release(self, name: str, number: int) -> StackSummary:

@@ -27,9 +27,14 @@ def list_deployments(view: View, stack: str) -> list[Deployment]:
     return sorted(view.find(Deployment, stack=stack), key=lambda one: -one.number)
 
 
+def list_suspended(view: View, stack: str) -> list[Deployment]:
+    """Return the deployments of a removed stack, newest first."""
+    return sorted(view.find(Deployment, removed_stack=stack), key=lambda past: -past.number)
+
+
 def services_still_removed(view: View, stack: str) -> dict[str, ServiceSpec]:
     """Return the services that went with a removal of the stack, and were not deployed since."""
-    history = list_deployments(view, stack)
+    history = list_deployments(view, stack) or list_suspended(view, stack)
     found: dict[str, ServiceSpec] = {}
     later: set[str] = set()
     for past in history:

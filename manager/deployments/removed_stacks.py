@@ -54,10 +54,10 @@ def _suspend_history(tx: Tx, name: str, readers: tuple[str, ...]) -> None:
 
 def readable_stack(view: View, name: str) -> StackSpec | None:
     """Return the stack `name` as it was at its removal, if the caller may continue it."""
-    suspended = view.find(Deployment, removed_stack=name)
+    suspended = history.list_suspended(view, name)
     if not suspended or readable_leftover(view, name) is None or name in stack_names(view):
         return None
-    return contents.unpack(max(suspended, key=lambda past: past.number)).at_removal
+    return contents.unpack(suspended[0]).at_removal
 
 
 def resume_history(tx: Tx, name: str) -> bool:

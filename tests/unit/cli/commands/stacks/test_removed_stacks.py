@@ -6,6 +6,7 @@ import functools
 import pytest
 from msgspec.structs import replace
 
+from common.model.cluster import Cluster
 from common.model.deployment import Deployment
 from common.model.network import Network
 from common.model.node import Node, VolumeInventory
@@ -82,7 +83,60 @@ def test_another_env_file_wins_without_a_question(team):
     team.enter("bob", {"compose.yaml": COMPOSE, ".env": "PASSWORD=other"})
     for _ in range(2):
         assert "ignored" not in team.run("stack deploy s")
-        assert team.env == {"PASSWORD": "other", "MODE": "plain", "HOOK": "only-copy"}
+        assert team.env == {"PASSWORD": "other", "MODE": "debug", "HOOK": "only-copy"}
+
+
+@pytest.mark.parametrize("removal", [remove, delete_objects])
+def test_a_value_that_was_overruled_does_not_come_back(team, removal):
+    team.run("stack env set s PASSWORD=again")
+    team.enter("ann", {".env": "PASSWORD=development\nMODE=debug"})
+    team.run("stack deploy s")
+    for outdated in ("first", "rotated", "development"):
+        removal(team)
+        team.enter("ann", {".env": f"PASSWORD={outdated}\nMODE=debug"})
+        assert "--reset-env PASSWORD" in team.run("stack deploy s")
+        assert team.env["PASSWORD"] == "again"
+    removal(team)
+    team.enter("ann", {".env": "PASSWORD=new\nMODE=debug"})
+    assert "PASSWORD gets the env file's new value" in team.run("stack deploy s")
+    assert team.env["PASSWORD"] == "new"
+    team.run("stack rollback --to 3 s")
+    assert team.env["PASSWORD"] == "again"
+
+
+def test_the_remembered_files_count_only_for_a_project_that_has_them(team):
+    team.enter("ann", {"live.yaml": "services: {web: {environment: {LIVE: '1'}}}"})
+    team.run("stack deploy -f compose.yaml -f live.yaml s")
+    remove(team)
+    team.run("stack deploy s")
+    assert team.env["LIVE"] == "1"
+    remove(team)
+    team.enter("bob", {"compose.yaml": "services: {web: {image: blog, environment: [A=1]}}"})
+    team.run("stack deploy s")
+    assert team.env == {"A": "1"}
+
+
+def test_a_new_holder_gets_nothing_from_before_the_removal(team):
+    configs = "    configs: [c]\nconfigs: {c: {content: private}}\nvolumes:"
+    team.enter("ann", {"compose.yaml": COMPOSE.replace("\nvolumes:", f"\n{configs}")})
+    team.run("stack deploy s")
+    config = team.run("config ls -q").strip()
+    remove(team)
+    assert "not found" in team.run(f"config inspect {config}", fails=True)
+    team.enter("bob", {"compose.yaml": COMPOSE, ".env": "PASSWORD=other"})
+    team.run("stack deploy s")
+    team.role, team.caller = "deploy", "other"
+    assert "before the removal" in team.run("stack rollback --to 2 s", fails=True)
+    assert "not found" in team.run(f"config inspect {config}", fails=True)
+
+
+def test_a_cluster_that_still_works_as_the_last_release_keeps_only_the_variables(team):
+    team.change(Stack, lambda stack: replace(stack, inputs=replace(stack.inputs, overruled={})))
+    team.change(Cluster, lambda cluster: replace(cluster, release="0.7.0"))
+    remove(team)
+    assert not team.store.view().find(Deployment)
+    team.run("stack deploy s")
+    assert team.env == STORED
 
 
 def test_a_pin_that_an_env_file_has_replaced_does_not_come_back(team):
@@ -193,7 +247,7 @@ def test_a_namesake_without_a_compose_file_is_no_removed_stack(team):
     stack = {"Name": "s", "Labels": {"team": "a"}, "Services": [web]}
     team.call("POST", "/shoal/stacks/s/deployments", {"Stack": stack})
     delete_objects(team)
-    assert not team.store.view().find(Deployment)
+    assert not team.store.view().find(Deployment, stack="s")
     assert team.run("stack env get s HOOK") == "only-copy\n"
     team.call("POST", "/shoal/stacks/s/deployments", {"Stack": stack})
     team.change(VolumeRecord, lambda record: replace(record, copies=()))
