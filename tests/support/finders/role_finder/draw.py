@@ -10,6 +10,7 @@ import inspect
 import json
 import random
 import re
+import signal
 import sys
 from collections.abc import Iterator
 from types import SimpleNamespace
@@ -87,6 +88,7 @@ OFTEN = {
     "POST /build": 5,
     "POST /services/{id}/exec": 3,
     "POST /containers/{id}/exec": 3,
+    "POST /services/{id}/kill": 3,
     "DELETE /shoal/stacks/{name}": 0.1,
 }
 
@@ -203,6 +205,7 @@ class Draw:
             "cgroupparent": [world.machine.cgroup_parent],
             "networkmode": [*NAMES["networks"], "container:lone"], "allow": ["network.host"],
             "ps_args": ["-e", "axeww", "-e -o ppid=PID -o args", "axeww -o uid=PID -o args"],
+            "signal": ["KILL", "HUP", "0"],
             "rollback": ["previous"], "registryAuthFrom": ["spec", "previous-spec"],
             "filters": [json.dumps({key: [value]}) for key, value in (
                 ("name", "blog"), ("label", "note"), ("label", f"{labels.STACK}=blog"),
@@ -226,6 +229,8 @@ class Draw:
             query[name] = self.pick(self.values.get(name) or [1, 1, self.pick(self.names)])
         if route == "POST /shoal/images/share":
             query |= {"image": self.pick(self.images), "name": "shop_a"}
+        if path == "/services/shop_app/kill":  # it is not restarted, and later requests need it
+            query["signal"] = signal.SIGCONT.value
         if route == "DELETE /services/{id}" and self.rng.random() < 0.8:
             path = f"/services/{self.pick(['shop_saver', self.pick(NEW_NAMES)])}"
         if route == "POST /services/{id}/update" and self.rng.random() < 0.25:

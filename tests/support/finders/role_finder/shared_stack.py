@@ -68,9 +68,18 @@ _JOBS = (
     f"{_DEPLOY} --env-file .env {SHARED}",
     f"{_DEPLOY} --env-file .env -f compose.yaml {SHARED}",
     f"{_DEPLOY} --keep-env {SHARED}",
+    f"{_DEPLOY} {SHARED} app",
     f"{_DEPLOY} --env-from {SHARED} --path ./data=volume {COPY}",
     f"stack plan --resolve-image never {SHARED}",
     f"{_SET} LEVEL=of-ci",
+)
+# None of these may approve what the guest has stored, or show it more.
+_INTERLUDES = (
+    (),
+    (f"stack stop -d {SHARED}",),
+    (f"stack stop -d {SHARED} app", f"stack start -d {SHARED}"),
+    (f"stack down {SHARED}",),
+    (f"stack kill -s HUP {SHARED}", f"stack restart -d {SHARED} app", f"stack ps {SHARED} app"),
 )
 _ROLLBACKS = (
     f"stack rollback {_AT_ONCE} {SHARED}",
@@ -100,6 +109,8 @@ class SharedRun(Run):
             self._expect(self._type("ci-renewed", dice.choice(_JOBS)))
             for _ in range(steps // 2):
                 self._aim()
+                for line in dice.choice(_INTERLUDES):
+                    self._type(dice.choice(("ci", "guest")), line)
                 # A job without the key must not approve what it has passed on.
                 for line in dice.choices((*_JOBS, *_ROLLBACKS), k=dice.choice((0, 0, 1))):
                     self._type("ci", line, has_markers=False)
@@ -167,7 +178,8 @@ class SharedRun(Run):
     def _look(self) -> None:
         """Read what the guest can read."""
         guest = self._world.sharers["guest"]
-        for path in ("/services", *(f"/shoal/stacks/{name}?inputs=1" for name in SHARED_STACKS)):
+        stacks = (f"/shoal/stacks/{name}?inputs=1&removed=1" for name in SHARED_STACKS)
+        for path in ("/services", *stacks):
             check_text(guest.send("GET", path)[1], f"the guest's answer to {path}")
         self._read_probes()
 

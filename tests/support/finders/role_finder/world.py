@@ -255,6 +255,8 @@ class World:
                 own = spec.get("Labels") or {}
                 if own.get(labels.STACK) not in OWN_STACKS and labels.BACKUP_OF not in own:
                     state[f"{kind}/{_name(one)}"] = one.get("ID") or one["Id"], spec
+                    if "StoppedAt" in one:
+                        state[f"stop of {_name(one)}"] = one["StoppedAt"]
         if "services/blog_gate" in state:
             state["blog's password"] = self.api.get("/secrets/shop_gate")["ID"]
         state["lone"] = self.api.get("/containers/lone/json")["State"]["Pid"]
