@@ -87,7 +87,7 @@ test-rest: ## what CI runs after `make test`: simulations, slow unit tests, the 
 behaviour-diff: setup ## print what has become worse since a commit: make behaviour-diff BASE=main, also SEEDS=100
 	@$(BIN)/python -m tests.support.behaviour_diff --base '$(BASE)' $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
 
-FINDERS := sim outage-finder volume-finder project-finder route-finder release-finder advice-finder guard-finder role-finder chaos
+FINDERS := sim outage-finder volume-finder project-finder sequence-finder route-finder release-finder advice-finder guard-finder role-finder chaos
 
 # `lab-tests` runs whole files, because a long case may need what an earlier test has set up.
 .PHONY: release-check
@@ -244,6 +244,10 @@ volume-finder: setup ## look for commands and faults that lose files of volumes:
 .PHONY: project-finder
 project-finder: setup ## look for deployments that lose files or variables: make project-finder SEEDS=2000, or SEEDS=500-599
 	@$(BIN)/python -m tests.support.finders.project_finder $(if $(SEEDS),--seeds $(SEEDS)) $(if $(STEPS),--steps '$(STEPS)') $(ARGS)
+
+.PHONY: sequence-finder
+sequence-finder: setup ## look for what stop, down or deploying single services changes: make sequence-finder SEEDS=2000, or SEEDS=500-599
+	@$(BIN)/python -m tests.support.finders.sequence_finder $(if $(SEEDS),--seeds $(SEEDS)) $(if $(STEPS),--steps '$(STEPS)') $(ARGS)
 
 .PHONY: outage-finder
 outage-finder: setup ## look for updates and drains that make a fault worse: make outage-finder SEEDS=500, or SEEDS=500-599

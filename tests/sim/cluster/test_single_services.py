@@ -1,0 +1,128 @@
+"""Deploys, plans and runs single services of a compose file."""
+
+import json
+
+import pytest
+
+from common.model.secret import Secret
+from manager.deployments import history
+from manager.queries.kept_files import is_from_compose_file
+from tests.sim.cluster.steps import JOB, deploy, deploy_role, in_checkout, output_of
+from tests.support.cluster.cluster import simulated_cluster
+from tests.support.cluster.queries import only_process, services
+
+DOCKERFILE = 'FROM scratch\nCOPY Dockerfile /\nCMD ["serve"]\n'
+
+
+@pytest.fixture
+async def cluster():
+    async with simulated_cluster() as cluster:
+        yield cluster
+
+
+def write_release(cluster, number):
+    shared = {"secrets": ["key"], "environment": {"LEVEL": "${LEVEL}", "PRICE": "$$5"}}
+    worker = {"image": "worker:${TAG}", "env_file": "worker.env", "command": f"{number} $LEVEL"}
+    file = {
+        "services": {"web": {"image": f"web:{number}", **shared}, "worker": worker | shared},
+        "secrets": {"key": {"file": "key"}},
+    }
+    cluster.write({"compose.yaml": json.dumps(file), "key": f"key{number}"})
+    cluster.write({".env": "LEVEL=info\n", "worker.env": f"QUEUE={number}\n"})
+
+
+async def test_only_a_checkout_ships_what_was_left_out(cluster):
+    def worker():
+        process = only_process(cluster, "shop_worker")
+        words = services(cluster)["shop_worker"].spec.task_template.container_spec.args
+        return process.image, process.read("/run/secrets/key"), process.env["QUEUE"], *words
+
+    with in_checkout(cluster, "first"):
+        write_release(cluster, 1)
+        await cluster.shoal("stack deploy shop", env={"TAG": "1"})
+    untouched = only_process(cluster, "shop_worker")
+    write_release(cluster, 2)
+    assert "shop_worker" not in await output_of(cluster, "stack plan shop web")
+    await cluster.shoal("stack deploy shop web")  # without the worker's TAG
+    assert only_process(cluster, "shop_web").read("/run/secrets/key") == "key2"
+    assert untouched.is_running
+    assert "Changed since" not in await output_of(cluster, "stack history shop")
+
+    await cluster.shoal("stack env set shop LEVEL=debug")
+    assert worker() == ("worker:1", "key1", "1", "1", "debug")
+    await cluster.shoal("stack deploy --accept-losses shop", env={"TAG": "2"})
+    assert worker() == ("worker:2", "key2", "2", "2", "debug")
+    await cluster.shoal("stack rollback shop")
+    assert worker() == ("worker:1", "key1", "1", "1", "debug")
+    assert only_process(cluster, "shop_web").read("/run/secrets/key") == "key2"
+
+
+async def test_names_dependencies_and_profiles_choose_the_services(cluster, monkeypatch):
+    monkeypatch.setattr(history, "KEPT", 1)
+    cluster.registry.push("migrate:1", JOB)
+    completed = {"migrate": {"condition": "service_completed_successfully"}}
+    file = {
+        "db": {"image": "db:1"},
+        "migrate": {"image": "migrate:1", "depends_on": ["db"]},
+        "web": {"image": "web:1", "depends_on": completed},
+        "unbuildable": {"build": "missing"},
+        "debug": {"image": "debug:1", "profiles": ["tools"]},
+    }
+    assert "no service 'wbe'" in await deploy(cluster, "shop wbe", file, code=1)
+    await deploy(cluster, "--no-deps shop web", file)
+    assert [process.service for process in cluster.running()] == ["shop_web"]
+    await deploy(cluster, "shop migrate", file)
+    assert services(cluster)["shop_migrate"].spec.mode.is_job
+    del file["web"]
+    assert "--profile" in await deploy(cluster, "shop debug", file)
+    assert services(cluster).keys() == {"shop_db", "shop_migrate", "shop_web", "shop_debug"}
+    # Otherwise a service would stop keeping its files once its deployment has left the history.
+    assert [past.number for past in history.list_deployments(cluster.view(), "shop")] == [3, 2]
+    assert is_from_compose_file(cluster.view(), services(cluster)["shop_web"])
+    mistaken = await deploy(cluster, "--detach db", {"db": file["db"]})
+    assert "run: shoal stack deploy shop db" in mistaken
+
+
+async def test_services_with_changed_files_in_one_volume_are_deployed_together(cluster):
+    file = {name: {"image": f"{name}:1", "volumes": ["./site:/site"]} for name in ("web", "cron")}
+    cluster.write({"site/index.html": "first"})
+    await deploy(cluster, "shop", file)
+    await deploy(cluster, "shop web", file)
+    cluster.write({"site/index.html": "second"})
+    assert "add cron to the services" in await deploy(cluster, "shop web", file, code=1)
+    await deploy(cluster, "shop web cron", file)
+
+
+async def test_what_a_role_has_written_for_another_service_keeps_its_limits(cluster):
+    file = {"web": {"image": "web:1"}, "worker": {"image": "a:1", "privileged": "${DEBUG:-false}"}}
+    await deploy(cluster, "shop", file, caller=deploy_role("shop"))
+    await deploy(cluster, "shop web", {"web": {"image": "web:1", "cap_add": ["SYS_ADMIN"]}})
+    assert "its limits apply" in await output_of(cluster, "stack env set shop DEBUG=true", code=1)
+
+
+@pytest.mark.parametrize("sender", [{}, {"caller": deploy_role("shop")}], ids=["admin", "role"])
+async def test_a_service_of_an_inactive_profile_runs_without_a_deployment(cluster, sender):
+    seed = {
+        "build": "seed",
+        "profiles": ["tools"],
+        "environment": {"PASSWORD": "${PASSWORD}"},
+        "volumes": ["./rows.sql:/rows.sql:ro", "data:/data"],
+    }
+    file = {"web": {"image": "web:1", "volumes": ["data:/data"]}, "seed": seed}
+    file["root"] = {"image": "web:1", "profiles": ["tools"], "cap_add": ["SYS_ADMIN"]}
+    cluster.write({"seed/Dockerfile": DOCKERFILE, "rows.sql": "rows", ".env": "PASSWORD=real"})
+    await deploy(cluster, "shop", file, volumes=["data"], **sender)
+    cluster.write({".env": "PASSWORD=local"})
+
+    def run(process):
+        process.program = JOB
+        process.write("/data/seeded", f"{process.read('/rows.sql')} {process.env['PASSWORD']}")
+
+    cluster.on_start = run
+    assert (await cluster.shoal("stack run shop seed", **sender)).stdout == ""
+    assert only_process(cluster, "shop_web").read("/data/seeded") == "rows real"
+    await cluster.until(lambda: len(services(cluster)) == 1 and not cluster.view().find(Secret))
+    assert len(history.list_deployments(cluster.view(), "shop")) == 1
+    assert "not found" in await output_of(cluster, "stack run shop sede", code=1, **sender)
+    if sender:
+        assert "CapabilityAdd" in await output_of(cluster, "stack run shop root", code=1, **sender)
