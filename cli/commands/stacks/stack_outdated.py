@@ -15,8 +15,12 @@ from cli.commands.stacks.stack_services import is_job
 from cli.flags.resolve_image import short_image_name
 from cli.output import format as fmt
 from cli.output.command_helpers import output_option, pass_client
+from common.compose.error_collector import ComposeProblems
+from common.compose.section_reader import Section
 from common.compose.stack_labels import NEVER_PULL, PULL_POLICY
+from common.compose.yaml_document import load_yaml
 from common.docker.image_reference import is_shared_image
+from common.errors import Invalid
 from common.model.extension_labels import RUN_OF, SCHEDULE, STACK
 from common.reason_codes import Reason
 
@@ -51,8 +55,8 @@ def outdated(client: Client, every: bool, output: str, name: str | None) -> None
     stacks = client.get("/shoal/stacks") if name is None else [client.get(stack_path(name))]
     label = STACK if name is None else f"{STACK}={name}"
     services = client.get("/services", filters={"label": [label]})
-    sources = {stack["Name"]: stack.get("Source", "") for stack in stacks}
-    users = _services_by_image(services, sources)
+    pinned = {service for stack in stacks for service in _pinned_services(stack)}
+    users = _services_by_image(services, pinned)
     tags = (image.tag for image in users if image.digest and not image.exemption)
     answers = fetch_in_parallel(tags, functools.partial(_look_up, client))
     items = [_compare(image, users[image], answers.get(image.tag, "")) for image in sorted(users)]
@@ -64,27 +68,41 @@ def outdated(client: Client, every: bool, output: str, name: str | None) -> None
         raise CliError(f"{fmt.pluralize(unknown, 'image')} could not be compared")
 
 
+def _pinned_services(stack: dict[str, Any]) -> list[str]:
+    """Return the services whose image has a digest in the stack's compose file."""
+    problems = ComposeProblems()
+    try:
+        tree = next(iter(load_yaml(stack.get("Source", ""), "", problems)), {})
+    except Invalid:  # any client can store any text
+        return []
+    return [
+        f"{stack['Name']}_{name.replace('.', '-')}"
+        for name, section in Section(tree, (), problems).sections("services").items()
+        if "@" in section.get_string("image")
+    ]
+
+
 def _services_by_image(
-    services: Iterable["Service"], sources: dict[str, str]
+    services: Iterable["Service"], pinned: set[str]
 ) -> dict[_DeployedImage, list["Service"]]:
     users: dict[_DeployedImage, list[Service]] = {}
     for service in services:
-        labels = service["Spec"]["Labels"]
-        if RUN_OF not in labels:
-            image = _deployed_image(service, sources.get(labels[STACK], ""))
+        if RUN_OF not in service["Spec"]["Labels"]:
+            image = _deployed_image(service, pinned)
             users.setdefault(image, []).append(service)
     return users
 
 
-def _deployed_image(service: "Service", compose_file: str) -> _DeployedImage:
+def _deployed_image(service: "Service", pinned: set[str]) -> _DeployedImage:
     labels = service["Spec"]["Labels"]
     image = service["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
     tag = short_image_name(image)
     digest = image.partition("@")[2]
+    is_pinned = service["Spec"]["Name"] in pinned or "@" in labels.get(_NAME_IN_FILE, "")
     exemption = ""
     if is_shared_image(image):
         exemption = "built"
-    elif "@" in tag or (digest and image in labels.get(_NAME_IN_FILE, compose_file)):
+    elif "@" in tag or (digest and is_pinned):
         exemption = "pinned"
     elif labels.get(PULL_POLICY) == NEVER_PULL:
         exemption = "local"

@@ -9,6 +9,7 @@ import click
 from cli.client.client import Client
 from cli.client.errors import CliError
 from cli.commands.stacks.stack_services import fetch_stack_services, is_job, select_services
+from cli.commands.stacks.stack_stop import start
 from cli.output import format as fmt
 from cli.output.command_helpers import pass_client
 from cli.waiting.service_progress import raise_unless_ready
@@ -34,44 +35,43 @@ def restart(
     """Replace the tasks of a stack's services with new ones.
 
     This is a rolling update without a change. Files outside volumes are not kept. Jobs and
-    one-time services, such as migrations, do not run again, and stopped services stay so
+    one-time services, such as migrations, do not run again, and stopped services start
     (default: all other services).
     """
     services = fetch_stack_services(client, stack)
     chosen = select_services(services, stack, names)
-    for service in chosen if names else ():
-        _check_restartable(stack, service)
+    for job in filter(is_job, chosen if names else ()):
+        name = job["Spec"]["Name"]
+        raise CliError(f"{name} is a job; to run it again: shoal service update --force {name}")
     ordered = _with_dependents(chosen, chosen if no_deps else list(services.values()))
     ids = [service["ID"] for service in ordered if not (is_job(service) or _is_stopped(service))]
-    if not ids and any(map(_is_stopped, chosen)):
-        raise CliError(f"stack {stack} is stopped; to start it: shoal stack start {stack}")
-    if not ids:
+    has_stopped = any(map(_is_stopped, chosen))
+    if not ids and not has_stopped:
         raise CliError(f"stack {stack} has no service to restart")
     # A dry run of each comes first, so that a refusal does not leave the stack half restarted.
-    for is_dry in (True, False) if len(ids) > 1 else (False,):
-        for id in ids:
-            found = client.get(f"/services/{id}")
-            template, version = found["Spec"]["TaskTemplate"], found["Version"]["Index"]
-            template["ForceUpdate"] = template.get("ForceUpdate", 0) + 1
-            path = f"/services/{id}/update"
-            answer = client.post(path, found["Spec"], version=version, dryRun=is_dry or None)
-            if not is_dry:
-                fmt.show_warnings(answer)
-    if not detach:
+    for id in ids if len(ids) > 1 or has_stopped else ():
+        _force_update(client, id, is_dry=True)
+    if has_stopped:  # as in Compose
+        ctx = click.get_current_context()
+        ctx.invoke(start, detach=detach, quiet=quiet, stack=stack, names=names)
+    for id in ids:
+        _force_update(client, id, is_dry=False)
+    if ids and not detach:
         raise_unless_ready(client, wait_deployed(client, ids, timeout_s=0, quiet=quiet))
+
+
+def _force_update(client: Client, id: str, *, is_dry: bool) -> None:
+    found = client.get(f"/services/{id}")
+    template, version = found["Spec"]["TaskTemplate"], found["Version"]["Index"]
+    template["ForceUpdate"] = template.get("ForceUpdate", 0) + 1
+    path = f"/services/{id}/update"
+    answer = client.post(path, found["Spec"], version=version, dryRun=is_dry or None)
+    if not is_dry:
+        fmt.show_warnings(answer)
 
 
 def _is_stopped(service: "Service") -> bool:
     return bool(service.get("StoppedAt"))
-
-
-def _check_restartable(stack: str, service: "Service") -> None:
-    name = service["Spec"]["Name"]
-    if _is_stopped(service):
-        own = name.removeprefix(f"{stack}_")
-        raise CliError(f"{name} is stopped; to start it: shoal stack start {stack} {own}")
-    if is_job(service):
-        raise CliError(f"{name} is a job; to run it again: shoal service update --force {name}")
 
 
 def _with_dependents(chosen: list["Service"], candidates: list["Service"]) -> list["Service"]:
