@@ -150,7 +150,7 @@ def _with_kept_volumes(view: View, specs: Iterable[ServiceSpec]) -> tuple[Servic
         deployed = next(iter(view.find(Service, name=spec.name)), None)
         if deployed is None or not deployed.anonymous_volumes:
             return spec
-        if local_volumes.is_stateful(deployed):
+        if local_volumes.is_stateful(deployed) and not local_volumes.may_be_cache(deployed.spec):
             return local_volumes.with_kept_volumes(spec, deployed)
         return replace(spec, task_template=as_written(spec.task_template, deployed))
 
@@ -354,7 +354,7 @@ class _Comparison:
                     yield old
 
     def _volumes_of_removed_stack(self) -> Iterator[Loss]:
-        """`stack rm` deletes the deployments and the renames, but not who has used a volume."""
+        """Go by who has used a volume, as not every sender gets the history of a removed stack."""
         unused = [
             record
             for record in (records.list_all(self._view) if self._fresh else ())

@@ -9,7 +9,7 @@ from common.errors import Invalid
 from common.model.caller_context import non_admin_caller
 from common.model.deployment import FAILED, SUCCEEDED, Deployment
 from common.model.extension_labels import SOURCES
-from common.model.service import Service, ServiceSpec
+from common.model.service import Service, ServiceMode, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.stack_inputs import StackInputs, changed_variable_names
 from common.model.task import Task
@@ -248,9 +248,14 @@ def _has_same_specs(one: Deployment, other: Deployment) -> bool:
     first, second = contents.unpack(one).stack, contents.unpack(other).stack
     if first.inputs and second.inputs and changed_variable_names(first.inputs, second.inputs):
         return False
-    return _services(first) == _services(second) and set(one.files) == set(other.files)
+    # A rollback keeps the present number of replicas of these.
+    scaled = {*(contents.unpack(one).unnumbered or ())} & {*contents.unpack(other).keep_scale}
+    return _services(first, scaled) == _services(second, scaled) and set(one.files) == set(
+        other.files
+    )
 
 
-def _services(stack: StackSpec) -> list[ServiceSpec]:
+def _services(stack: StackSpec, scaled: Collection[str]) -> list[ServiceSpec]:
     """Blank the digest of the sources: checkouts that differ can build the same image."""
-    return [replace(spec, labels={**spec.labels, SOURCES: ""}) for spec in stack.services]
+    specs = (replace(spec, labels={**spec.labels, SOURCES: ""}) for spec in stack.services)
+    return [replace(spec, mode=ServiceMode()) if spec.name in scaled else spec for spec in specs]

@@ -1,6 +1,7 @@
 """Removes a stack, and either names its volumes or removes them, too."""
 
 import contextlib
+import itertools
 import time
 from collections.abc import Callable, Sequence
 from http import HTTPStatus
@@ -33,17 +34,24 @@ def check_names(client: Client, names: Sequence[str]) -> None:
     if len(names) < 2:
         return
     stacks = {stack["Name"] for stack in client.get("/shoal/stacks")}
-    others = [name for name in names if name not in stacks]
-    for stack in (name for name in names if others and name in stacks):
-        services = client.get("/services", filters={"label": [f"{STACK}={stack}"]})
-        full_names = {service["Spec"]["Name"] for service in services}
-        for name in others:
-            for full in full_names & {name, f"{stack}_{name}"}:
-                raise CliError(
-                    f"nothing was removed: {name} is not a stack, but a service of {stack}\n"
+    services: dict[str, set[str]] = {}  # of the named stacks, also of removed ones
+    for name in names:
+        if name in stacks:
+            found = client.get("/services", filters={"label": [f"{STACK}={name}"]})
+            services[name] = {service["Spec"]["Name"] for service in found}
+        elif left := _fetch_stored(client, name):
+            services[name] = {spec["Name"] for spec in left.get("StillRemoved", ())}
+    for name, stack in itertools.product(sorted(names - services.keys()), services):
+        for full in services[stack] & {name, f"{stack}_{name}"}:
+            remedy = "To remove one volume: shoal volume rm --all-nodes VOLUME"
+            if stack in stacks:
+                remedy = (
                     f"To stop it: shoal stack stop {stack} {full.removeprefix(f'{stack}_')}\n"
                     f"To remove it: shoal service rm {full}"
                 )
+            raise CliError(
+                f"nothing was removed: {name} is not a stack, but a service of {stack}\n{remedy}"
+            )
 
 
 def remove_if_present(remove: Removal, client: Client, stack: str) -> None:
@@ -146,11 +154,16 @@ def _remove_objects(client: Client, stack: str) -> bool:
     return bool(answer.get("KeepsVariables"))
 
 
+def _fetch_stored(client: Client, stack: str) -> dict[str, Any]:
+    """Return what a stack stores or has left. The removal itself reports any error."""
+    with contextlib.suppress(ApiError):
+        return dict(client.get(f"/shoal/stacks/{stack}", inputs=True, removed=True))
+    return {}
+
+
 def _stored_variables(client: Client, stack: str) -> list[str]:
     """Return the names of the stack's variables; those of `stack env` first."""
-    found = {}
-    with contextlib.suppress(ApiError):  # notes are no reason to keep the stack
-        found = client.get(f"/shoal/stacks/{stack}", inputs=True, removed=True)
+    found = _fetch_stored(client, stack)
     files = (found.get("Inputs") or found.get("Leftover") or {}).get("Files", ())
     lines = [line for file in files for line in file.get("Variables", ()) if line.get("Text")]
     lines.sort(key=lambda line: (not line.get("IsPinned"), line["Name"]))
