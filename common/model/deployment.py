@@ -7,6 +7,7 @@ import msgspec
 
 from common.model.base import Model, Object
 from common.model.image import RegistryAuth
+from common.model.service import AnonymousVolume
 from common.model.stack import StackSpec
 from common.readiness_verdict import VerdictState
 
@@ -32,6 +33,7 @@ class DeploymentStep(Model, frozen=True, kw_only=True):
     is_one_time: bool = False  # True: a job that runs in this deployment
     was_crashing: bool = False  # it is unchanged, and was in a crash loop before
     starts: bool = False  # it is stopped, and starts when it gets its spec
+    renewed_volumes: tuple[AnonymousVolume, ...] = ()  # the service gets new ones in their place
     awaits: tuple[str, ...] = ()
     applied_at: dt.datetime | None = None
     service_id: str = ""
@@ -154,6 +156,7 @@ class DeploymentRequest(DeploymentOptions, frozen=True, kw_only=True):
     rollback_on_failure: bool = False
     no_compare: bool = False
     notes: tuple[str, ...] = ()
+    renew_anon_volumes: bool = False
     overwrite_env: bool = False  # the variables replace the stored ones, whoever has stored them
     only_variables: bool = False  # from `stack env`, and so no new release
     start: bool = False  # the services of `stack` start, if they are stopped

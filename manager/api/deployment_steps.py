@@ -15,7 +15,7 @@ from common.model.task import Task
 from common.readiness_verdict import VerdictState
 from manager.api import stack_stop, stacks
 from manager.api.stacks import StackChanges
-from manager.deployments import replica_counts, service_order
+from manager.deployments import replica_counts, service_order, volume_renewal
 from manager.deployments.contents import DeploymentContents, matches_task_spec, spec_image
 from manager.orchestrator import dependencies, service_conflicts, update
 from manager.orchestrator.cron_jobs import start_next_run
@@ -43,6 +43,7 @@ def plan_steps(
     *,
     runs: bool,
     start: bool = False,
+    renews_volumes: bool = False,
     only_variables: bool = False,
 ) -> list[DeploymentStep]:
     """Return a step for each service in `asked`. All of them are held.
@@ -55,6 +56,12 @@ def plan_steps(
     specs = [complete[spec.name] for spec in asked.services]
     differs = [part for part in parts if part.action != "keep"]
     changed = {part.name for part in differs if part.kind == "service"}
+    renewed = {
+        spec.name: volumes
+        for spec in specs
+        if renews_volumes and (volumes := volume_renewal.renewable_volumes(old.get(spec.name)))
+    }
+    changed |= renewed.keys()
     started = {name for name, service in old.items() if _has_started(view, service)}
     # What the last deployment has left undone is still to do, even if no spec differs by now.
     held = [step for step in latest.steps if step.is_pending] if latest is not None else []
@@ -92,6 +99,7 @@ def plan_steps(
             is_one_time=spec.name in one_time,
             was_crashing=spec.name in crashing,
             starts=spec.name in starting,
+            renewed_volumes=renewed.get(spec.name, ()),
             awaits=awaits[spec.name] if runs else (),
             before=before.get(spec.name, 0) if spec.name in old else 0,
             auth=asked.credentials.get(spec.name),
@@ -183,7 +191,6 @@ def apply_specs(
             )
         ):
             stacks.remove_stack_object(tx, part)
-    is_rollback = bool(deployment.rollback_to)
     restarting = {part.name for part in desired.parts if part.restarts_with}
     written = {
         step.name: _put(
@@ -192,7 +199,7 @@ def apply_specs(
             step,
             specs[step.name],
             now,
-            is_rollback=is_rollback,
+            deployment=deployment,
             restarts=step.name in restarting,
         )
         for step in due
@@ -217,9 +224,10 @@ def _put(
     spec: ServiceSpec,
     now: dt.datetime,
     *,
-    is_rollback: bool,
+    deployment: Deployment,
     restarts: bool,
 ) -> Service:
+    is_rollback = bool(deployment.rollback_to)
     old = tx.get(Service, step.service_id)
     # As `docker compose up` does, start again what has failed for good.
     force = (
@@ -227,6 +235,11 @@ def _put(
         and (not step.is_changed or matches_task_spec(tx, old, spec))
         and _has_failed(tx, replace(old, stopped_at=None) if step.starts else old, now)
     )
+    if old is not None:
+        volumes = volume_renewal.volumes_after_step(tx, ids, deployment, step, old)
+        if volumes != old.anonymous_volumes:
+            old = tx.put(replace(old, anonymous_volumes=volumes))
+            force = True
     service = stacks.put_service(tx, ids, spec, old, now, step.auth, force=force or restarts)
     if step.starts:
         service = stack_stop.start_service(tx, service)

@@ -67,6 +67,7 @@ from manager.deployments import (
     service_order,
     variable_losses,
     version_changes,
+    volume_renewal,
 )
 from manager.deployments.contents import DeploymentContents
 from manager.deployments.describe import DeploymentInfo, describe_deployment
@@ -339,6 +340,8 @@ class Deployments:
             found = (text for service in services for text in warn(view, service))
             texts = [*found, *replica_counts.warnings(contents.unpack(deployment))]
             texts += protection_warnings.warnings(before, view, services)
+            renews = isinstance(request, DeploymentRequest) and request.renew_anon_volumes
+            texts += volume_renewal.warnings(before, spec.name, services, renews=renews)
             if not deployment.rollback_to:
                 texts += data_losses.warnings(before, spec)
             if deployment.state != RUNNING:  # a running one reports these at its end
@@ -439,6 +442,8 @@ class Deployments:
         may_reuse = earlier and (earlier[0].state == RUNNING or not request.no_compare)
         if may_reuse and _starts_more(tx, earlier[0], request):
             may_reuse = False
+        if request.renew_anon_volumes:
+            may_reuse = False
         if may_reuse and _is_as_wanted(tx, earlier[0], rehearsal, self._clock.now()):
             if target is not None:  # a rollback prints no notes
                 request = replace(request, notes=earlier[0].notes)
@@ -504,6 +509,7 @@ class Deployments:
             latest,
             runs=not rollback_to,
             start=request.start,
+            renews_volumes=request.renew_anon_volumes,
             only_variables=request.only_variables,
         )
         deployment = replace(

@@ -50,6 +50,9 @@ GATES: dict[str, Gate] = {
             "Stack": ("inputs.overruled", "leftover.inputs.overruled"),
         },
     ),
+    "volume_renewal": Gate(
+        "0.8.0", "renewed anonymous volumes", fields={"Deployment": ("steps.renewed_volumes",)}
+    ),
     "overlay_check": Gate(
         "0.8.0",
         "overlay checks of new nodes",

@@ -78,6 +78,16 @@ _project_options = combine_options(
     is_flag=True,
     help="If the deployment fails, go back to the last good one. The exit code is still 1.",
 )
+@option_group(
+    "Mounted files and volumes",
+    click.option(
+        "-V",
+        "--renew-anon-volumes",
+        is_flag=True,
+        help="Give the services new anonymous volumes, and set the old ones aside. Stateful "
+        "services keep theirs.",
+    ),
+)
 @option_group("Confirmation", compose_options.accept_option)
 @option_group(
     _IMAGES,
@@ -110,6 +120,7 @@ def deploy(
     /,
     accept_losses: bool,
     expires: str | None,
+    renew_anon_volumes: bool,
     rebuild: bool,
     no_cache: bool,
     message: str | None,
@@ -137,6 +148,7 @@ def deploy(
     from cli.commands.stacks.stack_project import ProjectOptions, load_stack
     from cli.deploy import consent, kept_variables, preflight, promotion
     from common.model.stack import NEVER
+    from common.release_versions import is_older
 
     waiting = WaitOptions(**{field: options.pop(field) for field in WaitOptions._fields})
     if output != "text":
@@ -155,6 +167,13 @@ def deploy(
         deployed = loaded.checkout.deployed
         if expires is not None:
             loaded.request["Expires"] = _checked_lifetime(expires, deployed.release)
+        if renew_anon_volumes:
+            if not deployed.release or is_older(deployed.release, "0.8.0"):
+                raise CliError(
+                    "--renew-anon-volumes needs release 0.8.0 on all managers; to upgrade them, "
+                    "run: shoal node upgrade"
+                )
+            loaded.request["RenewAnonVolumes"] = True
         losses = preflight.check(client, loaded.request, may_wait=waiting.detach)
         accepted = consent.confirm(
             [*losses, *loaded.losses],

@@ -1,0 +1,97 @@
+"""Gives services new anonymous volumes, for `--renew-anon-volumes`. Does no I/O.
+
+Only the names in `Service.anonymous_volumes` change, so the old volumes stay on their nodes.
+"""
+
+from collections.abc import Iterable, Iterator
+
+from msgspec.structs import replace
+
+from common.ids import IdGenerator
+from common.model.deployment import Deployment, DeploymentStep
+from common.model.service import AnonymousVolume, Service
+from common.volumes import anonymous_volumes
+from manager.queries.ephemeral_data import spec_image
+from manager.specs import local_volumes
+from manager.store.view import View
+
+
+def renewable_volumes(service: Service | None) -> tuple[AnonymousVolume, ...]:
+    """Return the volumes that the option replaces. It must not empty a database on the side."""
+    if service is None or not service.anonymous_volumes or local_volumes.is_stateful(service):
+        return ()
+    return tuple(volume for volume in service.anonymous_volumes if volume.is_mounted)
+
+
+def volumes_after_step(
+    view: View, ids: IdGenerator, deployment: Deployment, step: DeploymentStep, service: Service
+) -> tuple[AnonymousVolume, ...]:
+    """Return the anonymous volumes that `service` has once `step` is applied."""
+    names = {
+        volume.target: f"{anonymous_volumes.volume_name(step.name, volume.target)}-{ids.new_hex(8)}"
+        for volume in step.renewed_volumes
+    }
+    if deployment.rollback_to and service.anonymous_volumes:
+        names = _names_before_failures(view, deployment, service)
+    return tuple(
+        replace(volume, name=names.get(volume.target, volume.name))
+        for volume in service.anonymous_volumes
+    )
+
+
+def _names_before_failures(view: View, rollback: Deployment, service: Service) -> dict[str, str]:
+    """Return the volumes that failed deployments have just replaced, by path."""
+    names: dict[str, str] = {}
+    deployments = view.find(Deployment, stack=rollback.stack)
+    for deployment in sorted(deployments, key=lambda other: other.number, reverse=True):
+        if deployment.has_served:
+            break
+        for step in deployment.steps:
+            if step.service_id == service.id:
+                names |= {volume.target: volume.name for volume in step.renewed_volumes}
+    return names
+
+
+def warnings(before: View, stack: str, services: Iterable[Service], *, renews: bool) -> list[str]:
+    """Say what becomes of the anonymous volumes of `services`, which have their new specs."""
+    texts: list[str] = []
+    for service in services:
+        old = before.get(Service, service.id)
+        if old is None or not old.anonymous_volumes:
+            continue
+        if renews:
+            texts += _renewal_texts(old)
+        elif spec_image(old.spec.task_template) != spec_image(service.spec.task_template):
+            texts += _new_image_texts(old, service, stack)
+    return texts
+
+
+def _renewal_texts(service: Service) -> Iterator[str]:
+    name = service.spec.name
+    if local_volumes.is_stateful(service):
+        yield (
+            f"{name} is stateful, so --renew-anon-volumes leaves its volumes as they are; to start "
+            f"it without its data, run `shoal service rm {name}` and deploy again"
+        )
+    for volume in renewable_volumes(service):
+        yield (
+            f"{name} gets a new volume at {volume.target}; its old files stay in volume "
+            f"{volume.name}"
+        )
+
+
+def _new_image_texts(old: Service, new: Service, stack: str) -> Iterator[str]:
+    container = local_volumes.with_kept_volumes(new.spec, old).task_template.container_spec
+    kept = anonymous_volumes.given_names(container) if container else {}
+    paths = [
+        volume.target
+        for volume in renewable_volumes(old)
+        if volume.target in kept and not volume.is_unwritten
+    ]
+    if paths:
+        name = new.spec.name
+        yield (
+            f"{name} gets another image, and keeps what its tasks have written in "
+            f"{', '.join(paths)}; if that is a copy of the old code, set all files there aside: "
+            f"shoal stack deploy --renew-anon-volumes {stack} {name.removeprefix(f'{stack}_')}"
+        )
