@@ -83,14 +83,15 @@ SHOWN = {
 # The reason -> what it is for. A struct in such a field is left out as a whole.
 LEFT_OUT = {
     "it is a secret, or would confirm a guessed one": """EnvVariable.text PullCredentials.auth
-        RouteMaintenance.token StackInputs.build_digests MountDecision.consent""",
+        RouteMaintenance.token StackInputs.build_digests MountDecision.consent
+        StackInputs.overruled""",
     "`stack config` prints the file": """Stack.source StackInputs.template StackInputs.directory
         StackInputs.scopes""",
     "its name, and its labels, which are listed one by one": "Stack.spec",
     "the file states it": "x-shoal.no_network x-shoal.restart_with",
     "it is only in requests": "EnvFile.sources",
     "the stack is removed by then; `stack env ls` lists the variables": """Stack.leftover
-        StackExpiry.is_over""",
+        StackExpiry.is_over Deployment.is_suspended""",
     "`not approved` has its result for the caller": "StackInputs.approvals",
     "it only helps to count the time that `expiry` shows": """StackExpiry.created_at
         StackExpiry.left_s""",
@@ -115,7 +116,8 @@ LEFT_OUT = {
         Deployment.request_id Deployment.rollback_on_failure Deployment.no_compare
         Deployment.rollback_to Deployment.rolled_back_by Deployment.finished_at
         Deployment.failed_at Deployment.error Deployment.failed_task DeploymentContents.stack
-        Deployment.left_out DeploymentContents.parts DeploymentContents.author""",
+        Deployment.left_out DeploymentContents.parts DeploymentContents.author
+        Deployment.readers DeploymentContents.at_removal""",
     "it is about a volume's copies, which outlive the stack: see `volume homes`": """
         VolumeRecord.copies VolumeRecord.key VolumeRecord.generation VolumeRecord.latest
         VolumeRecord.is_shared VolumeRecord.together VolumeRecord.moved_from VolumeRecord.owner""",
