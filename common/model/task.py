@@ -316,6 +316,9 @@ class TaskStatus(Model, frozen=True, kw_only=True):
     image_env: tuple[str, ...] = ()
     # Their names by path. Managers before 0.7.0 drop it, so it is sent again.
     anonymous_volumes: dict[str, str] = {}
+    # The paths of those that are known to have only the image's files. Managers before 0.8.0 drop
+    # it, so it is sent again.
+    unwritten_volumes: tuple[str, ...] = ()
     # Paths in the container at which the application's file was kept instead of the project's
     kept_files: tuple[str, ...] = ()
     # See common/health/listening_ports.py. None: not known. Managers before 0.7.0 drop it, so it is
@@ -422,6 +425,7 @@ class Task(Object, frozen=True, kw_only=True):
     keeps_volumes: bool = False  # see common/volumes/anonymous_volumes.py
     was_stopped: bool = False  # by `stack stop`; see manager/orchestrator/stopped_services.py
     resumes: bool = False  # it follows such a task, and gets all its files if it has the same node
+    has_stale_dump: bool = False  # see manager/volume_rules/stale_dumps.py
     is_preview: bool = False  # its stack expires; set only in the copy that its node gets
 
     @property

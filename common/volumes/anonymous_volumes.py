@@ -21,8 +21,9 @@ _NAME_MAX = 200  # restores and moves add an ending
 _ORIGIN = "shoal.anonymous"
 _RENEWED = "shoal.renewed"
 _IMAGE, _SERVICE = "image", "service"
+_LOGS_AND_CACHES = ("/var/cache", "/var/log")
 # Files there are no reason to tie a service to a node, or to stop it first.
-_SCRATCH = ("/tmp", "/var/tmp", "/var/cache", "/var/log", "/run", "/var/run")
+_SCRATCH = ("/tmp", "/var/tmp", "/run", "/var/run", *_LOGS_AND_CACHES)
 
 
 def lasting_paths(container: ContainerSpec, image_volumes: Iterable[str]) -> list[str]:
@@ -47,6 +48,10 @@ def lasting_paths(container: ContainerSpec, image_volumes: Iterable[str]) -> lis
         if not _is_within(path, (*_SCRATCH, *memory))
         if posixpath.basename(path) != "node_modules" and "{{" not in path
     ]
+
+
+def is_for_logs_or_caches(path: str) -> bool:
+    return _is_within(clean(path), _LOGS_AND_CACHES)
 
 
 def volume_name(service: str, path: str) -> str:
@@ -86,19 +91,18 @@ def given_names(container: ContainerSpec) -> dict[str, str]:
     return {clean(mount.target): mount.source for mount in container.mounts if is_kept(mount)}
 
 
+def has_kept_label(labels: Mapping[str, str]) -> bool:
+    """Say whether `labels` are those of a mount from `with_names`."""
+    return _ORIGIN in labels
+
+
 def is_kept(mount: Mount) -> bool:
     """Say whether `mount` has its source from `with_names`."""
     return bool(_origin(mount))
 
 
-def with_renewed(container: ContainerSpec, paths: Iterable[str]) -> ContainerSpec:
-    """Return `container` with an anonymous volume that nobody is to keep at each of `paths`."""
-    options = VolumeOptions(labels={_RENEWED: "code"})
-    mounts = (Mount(target=path, volume_options=options) for path in paths)
-    return replace(container, mounts=(*container.mounts, *mounts))
-
-
 def is_renewed(mount: Mount) -> bool:
+    """Say whether release 0.7.0 has made `mount` for one task, as the image has code there."""
     return mount.volume_options is not None and _RENEWED in mount.volume_options.labels
 
 

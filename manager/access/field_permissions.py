@@ -122,7 +122,7 @@ WRITTEN: dict[type[Struct], FieldPermissions] = {
     ),
     DeploymentRequest: FieldPermissions(
         "message after request_id author stack prune rollback_on_failure notes accepted_losses"
-        " overwrite_env expires start no_compare"
+        " renew_anon_volumes overwrite_env expires start no_compare"
     ),
     ServiceSelection: FieldPermissions("services"),
     RollbackRequest: FieldPermissions("message after request_id author to accepted_losses stack"),
@@ -171,12 +171,12 @@ VISIBLE: dict[type[Struct], FieldPermissions] = {kind: WRITTEN[kind] for kind in
         f"{_OBJECT} name labels spec service_id slot node_id service_annotations status"
         " desired_state spec_version job_iteration networks_attachments ports leaving start_after",
         "assigned_generic_resources volumes waits_for new_directories health_rule stops_first"
-        " awaited_ports keeps_volumes is_preview was_stopped resumes",
+        " awaited_ports keeps_volumes has_stale_dump is_preview was_stopped resumes",
     ),
     task.TaskStatus: FieldPermissions(
         "timestamp state container_status port_status node_address boot_id",
         "message err reason_code reason_subject image_volumes image_env kept_files ran_s"
-        " listening_ports anonymous_volumes",
+        " listening_ports anonymous_volumes unwritten_volumes",
     ),
     task.ContainerStatus: FieldPermissions("container_id pid exit_code"),
     task.PortStatus: FieldPermissions("ports"),

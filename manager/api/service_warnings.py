@@ -25,7 +25,7 @@ from manager.specs import (
 )
 from manager.specs.outdated_tasks import constraints, is_task_outdated
 from manager.store.view import View
-from manager.volume_rules import change_warnings, consumers, sharing
+from manager.volume_rules import change_warnings, consumers, sharing, stale_dumps
 
 _START_FIRST = "write order: start-first under deploy: update_config:"
 _LONG_GRACE = dt.timedelta(seconds=30)  # a worker may be absent for so long without a warning
@@ -62,6 +62,7 @@ def collect_warnings(
         *_database_order_warnings(service),
         *_start_first_warnings(view, service),
         *change_warnings.volume_warnings(view, service, lists_losses=lists_losses),
+        *stale_dumps.downgrade_warnings(service),
         *_architecture_warnings(view, service),
         *_spec_warnings(service.spec),
         *ephemeral_data.warnings(view, service),
@@ -101,7 +102,7 @@ def _architectures(spec: ServiceSpec) -> set[str]:
 
 
 def _database_order_warnings(service: Service) -> list[str]:
-    spec = local_volumes.with_kept_volumes(service.spec, service)
+    spec = local_volumes.with_written_volumes(service)
     asks = any(update_order.requests_start_first(spec, rollback=back) for back in (False, True))
     if not asks or not (volume := update_order.database_volume(service)):
         return []
@@ -134,7 +135,7 @@ def _is_start_first_intended(view: View, service: Service) -> bool:
 
 def _gap_warnings(view: View, service: Service) -> list[str]:
     """Warn if a volume keeps a stack from replacing the only task of a site without a gap."""
-    spec = local_volumes.with_kept_volumes(service.spec, service)
+    spec = local_volumes.with_written_volumes(service)
     if (
         extension_labels.STACK not in spec.labels
         or defaults.replicas(spec) != 1
@@ -180,7 +181,7 @@ def _long_stop_warnings(view: View, service: Service) -> list[str]:
 
 def _tasks_stopped_first(view: View, service: Service) -> list[Task]:
     """Return the tasks that this update stops first, although they might start first."""
-    spec = local_volumes.with_kept_volumes(service.spec, service)
+    spec = local_volumes.with_written_volumes(service)
     if (
         spec.mode.name != "replicated"
         or not defaults.replicas(spec)

@@ -29,7 +29,7 @@ from manager.queries import cluster_volumes, ephemeral_data, group_majority, nod
 from manager.specs import backup_labels, extensions, local_volumes, replication_groups
 from manager.specs.local_volumes import VolumeScope
 from manager.store.view import View
-from manager.volume_rules import consumers, member_volumes, records, sharing
+from manager.volume_rules import consumers, member_volumes, records, sharing, unwritten_volumes
 from manager.volume_rules.member_volumes import ReplicatedVolume
 from manager.volume_rules.nodes_with_copies import format_node_names
 
@@ -308,7 +308,10 @@ def find_uncovered_data(view: View) -> list[MountWithoutBackup]:
             and not is_excluded(view, record.id)
         ):
             reason = "no service uses it any more; mount it in one, or remove it"
-            found[record.id] = MountWithoutBackup(name=record.id, services=(), reason=reason)
+            # An anonymous volume is left over when its path gets a named one, as we advise.
+            found[record.id] = MountWithoutBackup(
+                name=record.id, services=(), reason=reason, is_wanted=bool(record.anonymous_path)
+            )
         if record.id not in found and (gap := _other_copies(view, record)):
             found[record.id] = gap
     return [found[name] for name in sorted(found)]
@@ -407,6 +410,7 @@ def overview(view: View, now: dt.datetime) -> BackupOverview:
             target.name
             for target in found
             if target.writing_services and not _has_job(target.services)
+            if not unwritten_volumes.is_unwritten(view, target.volume)
         )
         note = f"no backup of {_some(lacking)}; see: shoal backup enable --help"
         return BackupOverview(uncovered=tuple(gaps), note=note if lacking else "")

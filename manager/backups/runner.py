@@ -28,6 +28,7 @@ from manager.volume_operations.prepared_change import Progress
 from manager.volume_operations.progress_log import ProgressLog
 from manager.volume_rules import member_volumes
 from manager.volume_rules.consumers import service_stack
+from manager.volume_rules.unwritten_volumes import is_unwritten
 
 LOOK_S = 20.0  # between two looks for what is due; nodes reach a new leader in less time
 REQUESTS_MAX = 8  # users' requests that read or write the repository at a time
@@ -164,11 +165,13 @@ class BackupRunner:
         async def work(do: BackupSteps) -> list[str]:
             errors: list[str] = []
             for group in groups:
+                if _lacks_only_anonymous(self._store.view(), group):
+                    errors += await do.back_up_volumes(group, self._new_version(), ())
                 saved = _saved(self._store.view(), group)
                 errors += (
                     f"{one.name}: it has no backup yet; run: shoal backup run {one.name}"
                     for one in group
-                    if one not in saved
+                    if one not in saved and not is_unwritten(self._store.view(), one.volume)
                 )
                 errors += await do.verify_volumes(saved) if saved else ()
             errors += await do.verify_cluster_backup() if with_cluster else ()
@@ -274,6 +277,17 @@ def _stacks(group: Sequence[CoveredVolume]) -> set[str]:
     """Return the stacks whose data a backup of `group` reads, or whose services it pauses."""
     writers = coverage.writing_services(group)
     return {one.stack for one in group} | {service_stack(writer.spec) for writer in writers}
+
+
+def _lacks_only_anonymous(view: View, group: Sequence[CoveredVolume]) -> bool:
+    """Whether a check has to make the first backup of volumes that the user has never named.
+
+    An upgrade or a first write may have added them since the last backup.
+    """
+    saved = _saved(view, group)
+    lacking = [one for one in group if one not in saved and not is_unwritten(view, one.volume)]
+    are_anonymous = bool(lacking) and all(one.record.anonymous_path for one in lacking)
+    return are_anonymous and not require_backup_plan(view).is_drill
 
 
 def _saved(view: View, group: Sequence[CoveredVolume]) -> list[CoveredVolume]:

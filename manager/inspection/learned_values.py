@@ -103,7 +103,7 @@ def _kept_files(service: Service) -> Iterator[Decision]:
         override = ""  # the label would also let tasks start without these
     for volume in service.anonymous_volumes:
         value = volume.name if volume.is_mounted else f"{volume.name}, only for a rollback"
-        source = "guessed: it may hold data"
+        source = "no task has written to it" if volume.is_unwritten else "guessed: it may hold data"
         yield Decision("anonymous volume", value, source, override, volume.target)
     if service.hostname and container is not None and not container.hostname:
         source = "its files may bear that name"

@@ -175,7 +175,7 @@ def _replicas(service: Service, origin: ServiceOrigin) -> Iterator[Decision]:
 
 def _update_order(service: Service, origin: ServiceOrigin) -> Iterator[Decision]:
     """Yield the order where it is not the file's, or the plain default of a worker."""
-    spec = local_volumes.with_kept_volumes(service.spec, service)
+    spec = local_volumes.with_written_volumes(service)
     key = "deploy.update_config.order"
     is_requested = update_order.requests_start_first(spec)
     is_default = origin.section is not None and not origin.states(*key.split("."))

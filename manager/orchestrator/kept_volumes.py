@@ -12,9 +12,11 @@ from common.model.service import AnonymousVolume, Service
 from common.model.task import ContainerSpec, Task
 from common.model.volume import VolumeRecord
 from common.volumes import anonymous_volumes
+from common.volumes.redis_persistence import Persistence, find_persistence
 from manager.control.chunked_iteration import by_age
 from manager.queries import kept_files
 from manager.specs import local_volumes
+from manager.store.node_version_checks import cluster_supports
 from manager.store.view import View
 from manager.volume_rules import consumers, records
 
@@ -28,6 +30,10 @@ def with_anonymous_volumes(view: View, service: Service, tasks: Sequence[Task]) 
         volumes = tuple(_fresh_volumes(view, service))
     elif volumes or any(task.status.anonymous_volumes for task in tasks):
         volumes = _as_reported(view, service, tasks)
+        volumes = tuple(
+            replace(volume, is_unwritten=_is_unwritten(view, service, volume, tasks))
+            for volume in volumes
+        )
     if volumes == service.anonymous_volumes:
         return service
     return replace(service, anonymous_volumes=volumes)
@@ -77,6 +83,21 @@ def _as_reported(
     )
 
 
+def _is_unwritten(
+    view: View, service: Service, volume: AnonymousVolume, tasks: Sequence[Task]
+) -> bool:
+    """Say whether the present tasks with `volume`, or else the last one, report no data in it."""
+    users = [t for t in tasks if t.status.anonymous_volumes.get(volume.target) == volume.name]
+    present = [t for t in users if t.desired_state.to_run] or sorted(users, key=by_age)[-1:]
+    if not present or not all(volume.target in t.status.unwritten_volumes for t in present):
+        return False
+    # Other stateful services may have their data in the container's own files, beside the volume.
+    persistence = find_persistence(service.spec.labels, service.spec.task_template.container_spec)
+    if persistence in (None, Persistence.REQUESTED) and local_volumes.is_stateful(service):
+        return False
+    return cluster_supports(view, "written_volumes")
+
+
 def _fresh_volumes(view: View, service: Service) -> Iterator[AnonymousVolume]:
     """Yield new volumes in place of those that a removed service with the same name has left.
 
@@ -92,7 +113,7 @@ def _fresh_volumes(view: View, service: Service) -> Iterator[AnonymousVolume]:
 
 
 def _keeps_volumes(view: View, service: Service) -> bool:
-    is_possible = kept_files.stays_with_files(service.spec)
+    is_possible = kept_files.keeps_volumes(view, service.spec)
     return is_possible and kept_files.is_from_compose_file(view, service)
 
 

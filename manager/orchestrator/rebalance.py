@@ -24,7 +24,7 @@ from manager.queries.cluster_volumes import GROUP
 from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.rebalance import may_improve_balance, plan_moves
 from manager.specs import extensions
-from manager.specs.local_volumes import HOME, effective_template
+from manager.specs.local_volumes import HOME, with_written_volumes
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
@@ -47,7 +47,7 @@ def has_volumes(service: Service) -> bool:
 
     If such a task moved, its data could stay behind.
     """
-    container = effective_template(service).container_spec
+    container = with_written_volumes(service).task_template.container_spec
     mounts = container.mounts if container is not None else ()
     return any(
         mount.type in ("volume", "bind") or mount.source.startswith(GROUP) for mount in mounts

@@ -34,7 +34,7 @@ from manager.orchestrator.reconcile_state import (
     target_task_state,
     unexpired_deadline,
 )
-from manager.specs import defaults
+from manager.specs import defaults, update_order
 from manager.specs.outdated_tasks import is_task_outdated
 
 # Maximum time for which a new task waits until the old one has stopped. The time is longer if the
@@ -159,11 +159,13 @@ def start_delayed_tasks(context: ServiceContext, task_plan: TaskPlan, *, start_f
     the new task starts anyway. Without `start_first`, or with `Task.stops_first`, the new task also
     waits while the old task should still run.
     """
+    awaits_check = update_order.awaits_volume_check(context.service)
     for slot in task_plan.slots().values():
         for task in slot.active if start_first else slot.active[:1]:
             if task.desired_state is not TaskState.READY or task.status.state.has_ended:
                 continue
-            if task.stops_first and task is not slot.active[0]:
+            is_unchecked = awaits_check and task.status.state < TaskState.READY
+            if (task.stops_first or is_unchecked) and task is not slot.active[0]:
                 continue
             due = _due(context, task_plan, slot, task)
             target = target_task_state(context.service)

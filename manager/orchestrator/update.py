@@ -530,9 +530,8 @@ def _replace(
         if task not in kept:
             task_plan.set_desired_state(task, TaskState.SHUTDOWN)
     if kept:
-        add_task(
-            context, task_plan, slot.key, TaskState.RUNNING if start_first else TaskState.READY
-        )
+        at_once = start_first and not update_order.awaits_volume_check(context.service)
+        add_task(context, task_plan, slot.key, TaskState.RUNNING if at_once else TaskState.READY)
     else:
         fill_slot(context, task_plan, slot.key, task_plan.slots()[slot.key])
 

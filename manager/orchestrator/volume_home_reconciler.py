@@ -20,7 +20,7 @@ from manager.queries import nodes
 from manager.specs import local_volumes
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
-from manager.volume_rules import consumers, legacy_format, record_updates
+from manager.volume_rules import consumers, legacy_format, record_updates, unwritten_volumes
 
 PER_PASS = 50
 
@@ -37,6 +37,7 @@ class VolumeHomeReconciler:
         self._names: dict[str, None] = {}  # volumes whose records have to be tidied
         # Volumes of changed services. The rules for each user of a volume depend on the others.
         self._shared: dict[str, None] = {}
+        self._written: list[tuple[str, str]] = []  # volumes with a first write, and their nodes
         self._is_new = False  # True: this leader has not looked at all records and services yet
         self._migrates = False
 
@@ -51,6 +52,9 @@ class VolumeHomeReconciler:
         self._nodes |= {copy.node_id: None for copy in record.copies}
 
     def on_event(self, event: Event) -> None:
+        if isinstance(event.object, Task) and isinstance(event.old, Task):
+            for name in unwritten_volumes.first_writes(event.old, event.object):
+                self._written.append((name, event.object.node_id))
         match event.object, event.old:
             case Task() as task, Task() as old if task.status.state is TaskState.RUNNING:
                 # Only a task that has started shows that its node has a directory.
@@ -79,7 +83,7 @@ class VolumeHomeReconciler:
 
     @property
     def is_dirty(self) -> bool:
-        due = (self._services, self._tasks, self._nodes, self._names, self._shared)
+        due = (self._services, self._tasks, self._nodes, self._names, self._shared, self._written)
         return any(due) or self._is_new or self._migrates
 
     @property
@@ -97,6 +101,8 @@ class VolumeHomeReconciler:
             )
             self._services |= {service.id: None for service in found}
             self._names |= dict.fromkeys(sorted(legacy_format.volume_names(tx)))
+        while self._written and not tx.is_full:
+            unwritten_volumes.record_late_write(tx, *self._written.pop())
         for id in _some(tx, self._nodes):
             node = tx.get(Node, id)
             for record in tx.find(VolumeRecord, node_id=id):

@@ -5,7 +5,6 @@ tasks are new each time, as in Swarm, which people who know Compose do not expec
 """
 
 import itertools
-import re
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import PurePosixPath
 
@@ -17,22 +16,16 @@ from common.model.task import ContainerSpec, Task, TaskSpec
 from common.protocol.problem import Problem
 from common.volumes import anonymous_volumes
 from common.volumes.anonymous_volumes import clean
-from common.volumes.database_table import REDIS
 from common.volumes.image_settings import ImageSettings, reported_settings
 from common.volumes.service_kind import ServiceKind, classify, classify_task
-from manager.specs import extensions
-from manager.specs.local_volumes import ANYWHERE, anonymous_names, is_stateful
+from manager.specs.local_volumes import ANYWHERE, anonymous_names, is_stateful, may_be_cache
 from manager.store.view import View
-
-_PERSISTENCE = re.compile(
-    r"""(appendonly|aof_enabled)[ =]["']?yes|--save ["']?\d|--dir\b|\.conf\b""", re.IGNORECASE
-)
 
 
 def warnings(view: View, service: Service) -> list[str]:
     """Return a warning for each path, as far as the tasks of `service` have shown its image."""
     tasks = view.find(Task, service_id=service.id)
-    risks = [] if is_cache(service.spec) else task_data_loss_risks(service, tasks)
+    risks = [] if may_be_cache(service.spec) else task_data_loss_risks(service, tasks)
     return list(map(_as_warning, risks))
 
 
@@ -40,24 +33,13 @@ def deployment_warnings(
     service: Service, declared: ImageSettings | None, *, keeps_volumes: bool
 ) -> list[str]:
     """Return `data_loss_risks` for a command's output. Those of a cache are left to `shoal why`."""
-    if is_cache(service.spec):
+    if may_be_cache(service.spec):
         return []
     return list(map(_as_warning, data_loss_risks(service, declared, keeps_volumes=keeps_volumes)))
 
 
 def _as_warning(risk: Problem) -> str:
     return f"{risk.name} {risk.text}: {risk.reasons[0]}; {risk.remedy!s}"
-
-
-def is_cache(spec: ServiceSpec) -> bool:
-    """Whether `spec` runs Redis or a relative, and nothing shows that its data should last."""
-    container = spec.task_template.container_spec or ContainerSpec()
-    if classify({}, container).database is not REDIS or extensions.parse_stored(spec).stateful:
-        return False
-    if container.mounts or container.configs or project_mounts.from_spec(container):
-        return False
-    settings = " ".join((*container.command, *container.args, *container.env))
-    return not _PERSISTENCE.search(settings)
 
 
 def task_data_loss_risks(service: Service, tasks: Sequence[Task]) -> list[Problem]:

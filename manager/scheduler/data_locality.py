@@ -32,6 +32,7 @@ from manager.volume_rules import (
     records,
     sharing,
     stack_boundaries,
+    unwritten_volumes,
 )
 from manager.volume_rules.homes import VolumeLocation
 from manager.volume_rules.nodes_with_copies import is_moved_by_constraints
@@ -46,7 +47,8 @@ def choose_node_with_data(
     """
     if cause := _waits_for_move(tx, service, task) or _waits_anywhere(tx, service, task):
         return "", cause
-    found = homes.locate_all(tx, service, task.slot, task.spec)
+    before = homes.locate_all(tx, service, task.slot, task.spec)
+    found = [at for at in before if not _is_dispensable(tx, service, task, at, before)]
     tracked = sharing.volume_records_for_slot(tx, service, task.slot, task.spec)
     writers = homes.writer_conflicts(tx, service, task)
     # Tasks that any node will do for are placed later and together, so twins would miss each other.
@@ -65,7 +67,7 @@ def choose_node_with_data(
     if not node_id and _may_leave(tx, nodes, service, task, found, cause):
         node_id, cause = _place_elsewhere(tx, nodes, task, found, twins, now)
     if (node := tx.get(Node, node_id)) is not None:
-        record_updates.record_placement(tx, service, task, node, found)
+        record_updates.record_placement(tx, service, task, node, before)
     return node_id, cause
 
 
@@ -78,6 +80,26 @@ def volume_writer_conflict(view: View, task: Task, node_id: str) -> Cause:
         return cause
     writer = homes.writer_conflicts(view, service, task).get(node_id)
     return _waits_for_writer(*writer) if writer is not None else NO_CAUSE
+
+
+def _is_dispensable(
+    view: View, service: Service, task: Task, at: VolumeLocation, found: list[VolumeLocation]
+) -> bool:
+    """Whether `task` would wait for the volume of `at`, although that has no data."""
+    unwritten = local_volumes.unwritten_names(service)
+    if at.volume not in unwritten or sharing.service_policy(view, service) != HOME:
+        return False
+    if not at.node_id or not unwritten_volumes.is_unwritten(view, at.volume):
+        return False
+    node = view.get(Node, at.node_id)
+    if node is None or node.status.state is NodeState.DOWN:
+        return True
+    if node.status.state is not NodeState.READY:
+        return False  # the leader is new
+    if unwritten_volumes.is_being_closed(view, service, at.volume):
+        return False
+    others = {other.node_id for other in found if other.volume not in unwritten}
+    return bool(placement_blocker(view, node.id, task.spec) or others - {"", node.id})
 
 
 def _unfit(

@@ -397,6 +397,7 @@ class Scheduler:
                 new_directories=missing_bind_sources.directories_to_create(tx, task, id),
                 health_rule=health_rule,
                 keeps_volumes=bool(health_rule) and self._stacks.keeps_volumes(tx, task),
+                has_stale_dump=bool(health_rule) and self._stacks.has_stale_dump(tx, task, id),
                 awaited_ports=choose_awaited_ports(tx, task),
             )
         return found
@@ -522,6 +523,7 @@ class Scheduler:
             new_directories=missing_bind_sources.directories_to_create(tx, task, node_id),
             health_rule=health_rule,
             keeps_volumes=bool(health_rule) and self._stacks.keeps_volumes(tx, task),
+            has_stale_dump=bool(health_rule) and self._stacks.has_stale_dump(tx, task, node_id),
             awaited_ports=choose_awaited_ports(tx, task),
         )
 

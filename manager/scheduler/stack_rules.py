@@ -18,12 +18,16 @@ class StackRules:
         """Return the value of `Task.keeps_volumes` for a task that has a health rule."""
         return False
 
+    def has_stale_dump(self, view: View, task: Task, node_id: str) -> bool:
+        """Return the value of `Task.has_stale_dump` for a task that has a health rule."""
+        return False
+
     def restarted_task(self, view: View, task: Task) -> Task | None:
         """Return the earlier task whose own files `task` would get on the same node."""
         return None
 
     def stays_with_files(self, spec: ServiceSpec) -> bool:
-        """Say whether a task rather waits for the node of these files than starts empty."""
+        """Say whether a task returns to the node of these files."""
         return False
 
     def coming_specs(self, view: View, stack: str) -> Sequence[ServiceSpec]:

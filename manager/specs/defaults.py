@@ -145,8 +145,9 @@ def has_kept_volume(service: Service) -> bool:
 
 
 def spec_with_order(service: Service) -> ServiceSpec:
-    """Return the spec with its default order, for which a kept volume counts like a named one."""
-    return service.spec if has_kept_volume(service) else with_default_update_order(service.spec)
+    """Return the spec with its default order, for which a written volume counts as a named one."""
+    has_data = any(one.is_mounted and not one.is_unwritten for one in service.anonymous_volumes)
+    return service.spec if has_data else with_default_update_order(service.spec)
 
 
 def stop_grace(spec: TaskSpec) -> dt.timedelta:

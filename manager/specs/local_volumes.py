@@ -17,7 +17,7 @@ from common.model.task import Platform, Task, TaskSpec, TaskState, TaskStatus
 from common.model.task_template import build_template_context, expand_mount_source
 from common.model.volume import bind_record_name as path_name
 from common.model.volume import is_bind_record_name
-from common.volumes import anonymous_volumes, service_kind
+from common.volumes import anonymous_volumes, redis_persistence, service_kind
 from manager.specs import defaults, extensions
 from manager.specs.outdated_tasks import constraints
 
@@ -82,6 +82,30 @@ def with_kept_volumes(spec: ServiceSpec, deployed: Service | None) -> ServiceSpe
     return replace(spec, task_template=effective_template(deployed, spec=spec.task_template))
 
 
+def unwritten_names(service: Service) -> set[str]:
+    """Return the kept anonymous volumes of `service` to which no task has written."""
+    return {volume.name for volume in service.anonymous_volumes if volume.is_unwritten}
+
+
+def with_written_volumes(service: Service) -> ServiceSpec:
+    """Return the spec of `service` with those of its kept anonymous volumes that may have data."""
+    if not service.anonymous_volumes:
+        return service.spec
+    written = tuple(volume for volume in service.anonymous_volumes if not volume.is_unwritten)
+    return with_kept_volumes(service.spec, replace(service, anonymous_volumes=written))
+
+
+def may_be_cache(spec: ServiceSpec) -> bool:
+    return redis_persistence.may_be_cache(spec.labels, spec.task_template.container_spec)
+
+
+def has_only_logs_or_caches(spec: TaskSpec) -> bool:
+    """Whether all that tasks of `spec` write to volumes is in /var/log or /var/cache."""
+    targets = [mount.target for mount in volume_mounts(spec) if not mount.read_only]
+    are_scratch = all(map(anonymous_volumes.is_for_logs_or_caches, targets))
+    return bool(targets) and are_scratch and not has_data_binds(spec)
+
+
 def is_stateful(service: Service) -> bool:
     """Say whether `service` is stateful, also by what its kept anonymous volumes show."""
     spec = with_kept_volumes(service.spec, service)
@@ -92,6 +116,8 @@ def has_only_image_volumes(service: Service) -> bool:
     """Say whether kept anonymous volumes are the only sign that `service` may have data."""
     if not service.anonymous_volumes or extension_labels.VOLUMES in service.spec.labels:
         return False
+    if may_be_cache(service.spec):
+        return True
     written = service.spec.task_template
     return not (any(volume_mounts(written)) or has_data_binds(written) or is_stateful(service))
 

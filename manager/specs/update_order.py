@@ -21,10 +21,18 @@ def requests_start_first(spec: ServiceSpec, *, rollback: bool = False) -> bool:
 
 def is_start_first(service: Service, *, rollback: bool = False) -> bool:
     """Whether an update, or a rollback, stops an old task only after the new one runs."""
-    spec = local_volumes.with_kept_volumes(service.spec, service)
+    spec = local_volumes.with_written_volumes(service)
     if not requests_start_first(spec, rollback=rollback):
         return False
     return not (database_volume(service) or _restarts_with_files(service))
+
+
+def awaits_volume_check(service: Service) -> bool:
+    """Whether a new task may start beside the old one only after its node has prepared it.
+
+    The node then reports anew which volumes are unwritten, and that may change the order.
+    """
+    return any(volume.is_unwritten for volume in service.anonymous_volumes)
 
 
 def _restarts_with_files(service: Service) -> bool:
@@ -49,6 +57,8 @@ def database_volume(service: Service) -> str:
     sources = {mount.source for mount in container.mounts if not mount.read_only}
     per_task = local_volumes.VolumeScope.TASK
     sources -= {v.name for v in local_volumes.task_volumes(service, 1) if v.scope is per_task}
+    if local_volumes.may_be_cache(service.spec):
+        sources -= local_volumes.unwritten_names(service)
     return next((source for source in _database_sources(service) if source in sources), "")
 
 

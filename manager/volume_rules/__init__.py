@@ -15,6 +15,8 @@ or the user chose it. While files are split, stale or lost, `shoal why` says so.
   node_reports     what a node's report does to a record, and which mark the node gets
   old_copies       which of the copies that were set aside an undo takes
   newer_copies     the files that a restore has left on a silent node
+  unwritten_volumes  which anonymous volumes have no data
+  stale_dumps      whether Redis returns to an older dump
   data_risks       what endangers files until the user acts
   change_warnings  what a change risks
   remedies         the commands that both suggest

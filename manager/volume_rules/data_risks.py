@@ -96,6 +96,7 @@ def _check_copies(view: View, service: Service, record: VolumeRecord) -> Iterato
         consumers.are_duplicate_services(volume, service, o) for o in others
     )
     is_meant = is_common or is_alone or allows_per_node_files(service)
+    is_meant = is_meant or sharing.has_scratch_per_node(view, service, record)
     left = [copy for copy in record.copies_in_state(CopyState.LEFT) if not copy.is_missing]
     left = [copy for copy in left if not newer_copies.is_unchanged(copy)]
     newer = [copy for copy in newer_copies.of_record(record) if not newer_copies.is_unchanged(copy)]
@@ -257,8 +258,10 @@ def _stale_copy_problem(
     *,
     may_leave: bool,
 ) -> Problem:
+    is_unnamed = local_volumes.has_only_image_volumes(service)
+    rule = "it has no named volume" if is_unnamed else "the policy for volumes is anywhere"
     why = (
-        "their node could not take the task, and the policy for volumes is anywhere"
+        f"their node could not take the task, and {rule}"
         if may_leave
         else "they may have writes that the present files lack"
     )
@@ -272,8 +275,11 @@ def _stale_copy_problem(
     if view.get(Node, now.node_id) is not None and not now.is_missing:
         ways.append("keep the present ones: " + set_home_commands(view, volume, now.node_id))
     ways = ways or ["start empty: " + command("volume", "forget", volume)]
-    policy = command("swarm", "update", "--volumes", "home")
+    policy: Words = command("swarm", "update", "--volumes", "home")
+    if is_unnamed or sharing.policy_label(service):  # the cluster's policy does not apply
+        policy = set_policy_remedy(service, HOME)
     wait = ". To let tasks wait for their files from now on: " + policy
+    is_loss = may_leave and not local_volumes.may_be_cache(service.spec)
     rescue = f". To list or copy them first, see {_GUIDE}"
     return Problem.for_service(
         service,
@@ -282,12 +288,14 @@ def _stale_copy_problem(
         reasons=(why, *map(describe_copy, (now, *left)[:SHOWN_MAX])),
         remedy=join_remedies(OR, ways if may_leave else reversed(ways))
         + (wait if may_leave else rescue),
-        severity="error" if may_leave else "warning",
+        severity="error" if is_loss else "warning",
     )
 
 
 def _check_replicas(view: View, service: Service, record: VolumeRecord) -> Iterator[Problem]:
     """Yield a problem if the spec leaves open who may write to the files, or where they are."""
+    if sharing.has_scratch_per_node(view, service, record):
+        return
     volume = record.id
     kind = (
         SharingMode.EACH

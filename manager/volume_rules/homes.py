@@ -21,7 +21,7 @@ from manager.specs import constraint, local_volumes
 from manager.specs.local_volumes import HOME, VolumeScope
 from manager.specs.outdated_tasks import constraints
 from manager.store.view import View
-from manager.volume_rules import consumers, records, sharing
+from manager.volume_rules import consumers, records, sharing, unwritten_volumes
 from manager.volume_rules.nodes_with_copies import format_node_names
 from manager.volume_rules.sharing import SharingMode
 
@@ -354,6 +354,7 @@ def volumes_only_on(view: View, node: Node) -> list[str]:
         if (copy := record.find_copy(node.id)) is not None and not copy.is_lost
         if copy.state in (CopyState.USED, CopyState.LEFT)
         or (copy.state is CopyState.FOUND and consumers.services_mounting(view, record.id, node))
+        if node.id != record.home or not unwritten_volumes.is_unwritten(view, record.id)
     ]
 
 
@@ -401,6 +402,10 @@ def excluded_by_constraints(
     by_slot = any(v.scope is VolumeScope.SLOT for v in local_volumes.task_volumes(service, 1))
     for slot in local_volumes.initial_slots(service)[: None if by_slot else 1]:
         for record, is_bound in sharing.volume_records_for_slot(view, service, slot):
+            # A stateful task may save its data only when it stops.
+            is_unwritten = unwritten_volumes.is_unwritten(view, record.id)
+            if is_unwritten and not local_volumes.is_stateful(service):
+                continue
             copies = list(filter(None, [_copy_for(view, service, slot, record, spec)]))
             if not record.home and record.moved_from:  # moved by a release that stored no homes
                 copies = [c for c in records.existing_copies(record) if c.state is CopyState.FOUND]

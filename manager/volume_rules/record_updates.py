@@ -21,6 +21,7 @@ from manager.volume_rules import (
     records,
     sharing,
     stack_boundaries,
+    unwritten_volumes,
 )
 from manager.volume_rules.homes import VolumeLocation
 from manager.volume_rules.sharing import SharingMode
@@ -172,7 +173,9 @@ def _leave(
         ]
         stay = tuple(consumers.consumer_name(other) for other in others if other not in going)
         new = replace(new, users=(*new.users, *map(consumers.consumer_name, going)))
-        if old.is_lost and not stay:  # only the user can say that the loss is dealt with
+        if old.node_id == record.home and unwritten_volumes.is_unwritten(view, record.id):
+            record = records.with_copy(record, replace(old, state=OLD, users=(), is_lost=False))
+        elif old.is_lost and not stay:  # only the user can say that the loss is dealt with
             record, new = records.without_copy(record, old.node_id), replace(new, is_lost=True)
         else:
             record = records.with_copy(

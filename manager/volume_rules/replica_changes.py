@@ -1,7 +1,5 @@
 """Keeps the replicas of a service with their files when the user changes its spec."""
 
-import re
-
 from msgspec.structs import replace
 
 from common.errors import Conflict
@@ -11,14 +9,13 @@ from common.model.task import ContainerSpec, Task, TaskState
 from common.model.volume import CopyState, VolumeRecord
 from common.volumes import anonymous_volumes, replication, service_kind
 from common.volumes.database_table import MONGODB, MYSQL, POSTGRESQL, REDIS
+from common.volumes.redis_persistence import Persistence, find_persistence
 from manager.queries import nodes
 from manager.specs import extensions, local_volumes
 from manager.specs.local_volumes import HOME, SHARED, VolumeScope
 from manager.store.view import Tx, View
 from manager.volume_rules import consumers, homes, record_updates, records, sharing
 from manager.volume_rules.remedies import set_policy_remedy
-
-_KEEPS_EACH_WRITE = re.compile(r"appendonly\W+yes")  # without it, Redis may be a cache
 
 
 def check_database_scale(view: View, old: Service | None, new: Service) -> None:
@@ -57,14 +54,14 @@ def _is_lone_server(service: Service) -> bool:
     """Whether `service` is a server that further replicas would not join."""
     kind = service_kind.classify_service(service)
     container = service.spec.task_template.container_spec or ContainerSpec()
-    words = " ".join((container.image, *container.command, *container.args, *container.env))
     is_replicating = replication.is_replicating(service.spec.name, container, kind.database)
     if is_replicating or extensions.parse_stored(service.spec).replicated:
         return False
     if kind.database is None:
         return kind.is_database_server
     if kind.database == REDIS:
-        return bool(_KEEPS_EACH_WRITE.search(words))
+        image = service_kind.stored_settings(service.image_env)
+        return find_persistence({}, container, image) is Persistence.REQUESTED
     # Equal replicas of the other known databases can find each other.
     return kind.database in (POSTGRESQL, MYSQL, MONGODB)
 

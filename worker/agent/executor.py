@@ -31,7 +31,7 @@ from common.protocol.exec import BackupDownload, ExecRequest, Signal
 from common.protocol.task_usage import TaskUsage
 from common.volumes.image_settings import telling_variables
 from common.waiting import at_most
-from worker.agent import container_config, inherited_files
+from worker.agent import container_config, inherited_files, redis_dumps
 from worker.agent.connection_draining import drain_connections
 from worker.agent.container_sockets import RunningContainer, may_listen, read_listeners
 from worker.agent.copy_and_port_forward import start_copy_or_forward
@@ -141,6 +141,10 @@ class Executor(Protocol):
 
     async def keep_volumes(self, task: Task) -> None:
         """Let the anonymous volumes that the task's spec names outlive it. Failures are logged."""
+        ...
+
+    async def unwritten_volumes(self, task_id: str) -> tuple[str, ...]:
+        """Return the value of `TaskStatus.unwritten_volumes`. Never raises."""
         ...
 
     async def keep_journals(self, task: Task) -> None:
@@ -309,7 +313,7 @@ class EngineExecutor:
     async def create(self, task: Task) -> None:
         image = container_config.container_spec(task).image
         image_env = self._images.environment(image)
-        task = await inherited_files.with_volume_names(self._engine, self._images, task)
+        task = inherited_files.with_volume_names(self._engine, self._images, task)
         given = task, self._describe(), self._volumes.mounts_for_task(task), image_env
         exposes_ports = self._images.exposes_ports(image)
         plan = await run_cpu_bound(
@@ -358,7 +362,9 @@ class EngineExecutor:
     async def start(self, task: Task) -> tuple[str, ...]:
         created = self._engine.find(self._must_find(task.id))
         await task_journals.keep_from_predecessors(self._engine, task, created)
-        await inherited_files.take_over(self._engine, task, created)
+        if not task.has_stale_dump:
+            await inherited_files.take_over(self._engine, task, created)
+        await redis_dumps.set_aside_unusable(task, created)
         await self.keep_volumes(task)
         container_id = await self._filled(task)
         kept_files: list[str] = []
@@ -454,6 +460,17 @@ class EngineExecutor:
         if (container := self._find(task.id)) is not None:
             await inherited_files.keep_volumes(self._engine, task, container)
 
+    async def unwritten_volumes(self, task_id: str) -> tuple[str, ...]:
+        container = self._find(task_id)
+        if container is None:
+            return ()
+        paths = [
+            point.destination
+            for point in inherited_files.anonymous_points(container)[:_PATHS_MAX]
+            if not (point.anonymous or await self._engine.kept_volumes.is_written(container, point))
+        ]
+        return tuple(paths)
+
     async def keep_journals(self, task: Task) -> None:
         container = self._find(task.id)
         if container is not None and task_journals.applies_to(task):
@@ -466,6 +483,7 @@ class EngineExecutor:
         if (container := self._find(task_id)) is not None:
             for hook in self._hooks:
                 await hook.after_end(container)
+            await inherited_files.after_end(self._engine, container)
 
     async def remove(self, task_id: str) -> None:
         await self.after_end(task_id)

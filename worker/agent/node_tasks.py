@@ -20,6 +20,7 @@ from common.protocol.dispatcher import Assign, task_fingerprint
 from common.protocol.endpoint_table import UnorderedDigest
 from common.protocol.task_usage import TaskUsage
 from common.protocol.timeouts import WORK_S
+from worker.agent import write_watch
 from worker.agent.executor import Executor
 from worker.agent.polling import poll_until
 from worker.agent.route_gate import RouteGate
@@ -84,6 +85,7 @@ class NodeTasks:
         # Set when a manager has sent this node's tasks, or after `OFFLINE_START_S` seconds. Before
         # that, no container is started.
         self._may_start = asyncio.Event()
+        self._has_unwritten = asyncio.Event()  # set when a task reports an unwritten volume
         self._group: asyncio.TaskGroup | None = None
         self._background: list[asyncio.Task[None]] = []
 
@@ -108,6 +110,7 @@ class NodeTasks:
         self._background = [
             group.create_task(self._start_without_manager(), name="offline start"),
             group.create_task(self._database.run(), name="task database"),
+            group.create_task(self._watch_writes(), name="first writes to volumes"),
         ]
 
     async def remove_all(self) -> None:
@@ -203,6 +206,16 @@ class NodeTasks:
         await asyncio.sleep(OFFLINE_START_S)
         self._may_start.set()
 
+    async def _watch_writes(self) -> None:
+        while True:
+            self._has_unwritten.clear()
+            watched = [one for one in self._task_managers.values() if one.awaits_first_write]
+            for task_manager in watched:
+                await task_manager.check_writes()
+            if not watched:
+                await self._has_unwritten.wait()
+            await asyncio.sleep(write_watch.INTERVAL_S)
+
     def _keep_only(self, wanted: set[str]) -> None:
         """Remove all tasks except those with an id in `wanted`, and containers without a task."""
         for task_id in [id for id in self._task_managers if id not in wanted]:
@@ -239,6 +252,8 @@ class NodeTasks:
             evictions=self._evictions,
         )
         self._task_managers[task.id] = task_manager
+        if status.unwritten_volumes:
+            self._has_unwritten.set()
         self._run_in_order(task.id, task_manager.run)
         return task_manager
 
@@ -291,6 +306,8 @@ class NodeTasks:
         if task.id not in self._task_managers:
             return
         self._database.put(task, status)
+        if status.unwritten_volumes:
+            self._has_unwritten.set()
         waits = can_batch_status(task, status) and any(
             one.task.service_id == task.service_id and is_starting_or_stopping(one.task, one.status)
             for one in reversed(self._task_managers.values())
@@ -305,6 +322,8 @@ def _is_outdated(known: TaskStatus, own: TaskStatus) -> bool:
     if own.image_env != known.image_env or own.listening_ports != known.listening_ports:
         return True
     if own.anonymous_volumes != known.anonymous_volumes:
+        return True
+    if own.unwritten_volumes != known.unwritten_volumes:
         return True
     if own.is_up and known.state is TaskState.RUNNING and not known.is_up:
         return True

@@ -50,6 +50,7 @@ from worker.agent.task_states import (
     recovery_time_left,
 )
 from worker.agent.volume_fence import VolumeFence
+from worker.agent.write_watch import WriteWatch
 from worker.engine.concurrency_limit import ConcurrencyLimit
 from worker.engine.filesystem.write_bans import ROOT
 
@@ -129,6 +130,7 @@ class TaskManager:
         self._is_released = False
         self._kept_files = status.kept_files
         self._kept_volumes: dict[str, str] = {}
+        self._writes = WriteWatch(executor, status.unwritten_volumes)
         self._listen_since: float | None = None  # when the wait for the routed ports has begun
         self._check_since: float | None = None  # the same for a good response
         self._boot: BootWatch | None = None
@@ -210,6 +212,29 @@ class TaskManager:
         if names != self._kept_volumes:
             self._kept_volumes = names
             await self._executor.keep_volumes(self.task)
+            await self._report_writes()
+
+    @property
+    def awaits_first_write(self) -> bool:
+        return bool(self.status.unwritten_volumes) and not self.status.state.has_ended
+
+    async def check_writes(self) -> None:
+        """Report a first write. While the task starts, the old one may have the volume, too."""
+        if self._writes.is_due or self.status.state is TaskState.STARTING:
+            await self._report_writes()
+
+    async def _report_writes(self) -> None:
+        if not self.status.state.has_ended:
+            await self._writes.check(self.task)
+        paths = self._writes.paths
+        if paths != self.status.unwritten_volumes and not self.status.state.has_ended:
+            self.status = msgspec.structs.replace(self.status, unwritten_volumes=paths)
+            self._report(self.task, self.status)
+
+    async def _close_files(self) -> None:
+        """Do what has to precede the report of the task's end, after which its volumes may move."""
+        await self._executor.keep_journals(self.task)
+        await self._writes.check(self.task)
 
     def _next_step(self, seen: ObservedContainer | None) -> TaskStep:
         if seen is not None and ignores_check(self.task, self.status, seen):
@@ -255,13 +280,12 @@ class TaskManager:
             case TaskStep.STOP:
                 await self._executor.stop(self.task)
             case TaskStep.REPORT_SHUTDOWN:
-                # Before the report, after which the volumes may be moved.
-                await self._executor.keep_journals(self.task)
+                await self._close_files()
                 reason = Reason.BUSY if self.status.reason is Reason.BUSY else Reason.NONE
                 self._set_state(TaskState.SHUTDOWN, "shutdown", seen, "", reason)
             case TaskStep.REPORT_EXITED:
                 assert seen is not None
-                await self._executor.keep_journals(self.task)
+                await self._close_files()
                 state, err = final_task_state(seen)
                 message, reason = ("", exit_reason(seen)) if err else ("finished", Reason.NONE)
                 if err and self._evictions and await self._evictions.take_eviction(self.task.id):
@@ -297,7 +321,7 @@ class TaskManager:
                 if self.task.health_rule and not has_been_up(self.status, self._boot_id):
                     err = "; ".join((err, *health_rules.compose_remedies(self.task)))
                 await self._executor.stop(self.task)
-                await self._executor.keep_journals(self.task)
+                await self._close_files()
                 ended = self._executor.container_state(self.task.id)
                 await self._end(TaskState.FAILED, "", ended, err, Reason.UNHEALTHY)
 
@@ -359,6 +383,7 @@ class TaskManager:
         """
         if self.task.desired_state is TaskState.READY:
             await self._with_retries(self._try_start_once)
+        await self._writes.check(self.task)
         if not self._stopping.is_set():
             self._set_state(TaskState.READY, "prepared", seen)
 
@@ -378,6 +403,7 @@ class TaskManager:
         if self.status.state < TaskState.STARTING or has_waited:
             self._set_state(max(self.status.state, TaskState.STARTING), "starting", seen)
         await self._with_retries(self._start_once)
+        await self._report_writes()
 
     async def _start_once(self) -> None:
         await self._unless(self._stopping, self._executor.wait_dependencies(self.task))
@@ -652,6 +678,7 @@ class TaskManager:
             image_volumes=(before if seen is None else seen).image_volumes,
             image_env=(before if seen is None else seen).image_env,
             anonymous_volumes=(before if seen is None else seen).anonymous_volumes,
+            unwritten_volumes=self._writes.paths,
             kept_files=self._kept_files,
             listening_ports=self._listening_ports,
         )

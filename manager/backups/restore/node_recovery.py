@@ -222,6 +222,8 @@ def _price(view: View, volume: str, old: Node) -> str:
     home = nodes.hostname_or_id(old)
     stay = f"It starts empty, and its files stay on {home}"
     if recovery_groups.is_disposable(view, volume):
+        if not recovery_groups.has_backups_off(view, volume):
+            return f"no task has written to it. {stay}"
         return f"it has the label shoal.backup=off. {stay}"
     if is_bind_record_name(volume):
         return f"{_lack(view, volume)}. {stay}"

@@ -26,6 +26,7 @@ from manager.volume_rules import (
     spare_volumes,
 )
 from manager.volume_rules.sharing import SharingMode
+from manager.volume_rules.unwritten_volumes import is_unwritten
 
 
 class RecoveryGroup(NamedTuple):
@@ -53,6 +54,10 @@ class RecoveryGroup(NamedTuple):
 
 def is_disposable(view: View, volume: str) -> bool:
     """Whether `volume` may start empty without a question, and nothing guards its old files."""
+    if is_unwritten(view, volume):
+        users = consumers.services_mounting(view, volume)
+        if not any(remedies.can_restore(view, service, volume) for service in users):
+            return True
     return has_backups_off(view, volume) and not _databases(view, volume)
 
 

@@ -153,6 +153,9 @@ class FakeEngine:
     async def keep_volumes(self, task: Task) -> None:
         """Do nothing: these containers have no anonymous volumes."""
 
+    async def unwritten_volumes(self, task_id: str) -> tuple[str, ...]:
+        return ()
+
     async def keep_journals(self, task: Task) -> None:
         """Do nothing: these containers have no files of their own."""
 

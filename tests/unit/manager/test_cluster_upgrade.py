@@ -177,7 +177,7 @@ def test_the_cluster_is_the_first_object_of_a_snapshot() -> None:
 
 
 # New fields that are missing only for a moment, or do no harm if they are: (kind, path).
-WRITTEN_AGAIN: set[tuple[str, str]] = set()
+WRITTEN_AGAIN: set[tuple[str, str]] = {("task", "Status.UnwrittenVolumes")}
 
 
 def test_every_field_that_the_release_before_lacks_has_a_gate() -> None:

@@ -29,6 +29,7 @@ DECLARED = {
     "redis:7": ("/data",),
     "kafka:4": (),
 }
+WRITER = Program(on_start=lambda process: process.write("/store/rows", "1"))
 STATEFUL = "deploy: {labels: {shoal.stateful: 'on'}}"
 ROUTED = "deploy: {labels: {shoal.route: 'a.example.com:80'}}"
 START_FIRST = "deploy: {update_config: {order: start-first}}"
@@ -75,7 +76,7 @@ class Stacks(Cluster):
 async def cluster():
     async with Stacks() as cluster:
         for name, paths in DECLARED.items():
-            cluster.registry.push(name, volumes=paths)
+            cluster.registry.push(name, WRITER if "/store" in paths else Program(), volumes=paths)
         cluster.registry.push("site:1", volumes=("/code",), files={"/code/index.php": "<?php"})
         yield cluster
 
@@ -313,12 +314,6 @@ async def test_an_app_gets_a_named_volume_in_place_of_its_images(cluster):
     await cluster.deploy("image: 'ledger:1'")
     result = await cluster.deploy("{image: 'ledger:1', volumes: ['/srv/new:/store']}")
     assert result.exit_code == 0, result.output
-
-
-async def test_a_volume_that_its_node_renews_is_named_as_lost(cluster):
-    await cluster.deploy("image: 'site:1'")
-    assert not cluster.volumes()
-    assert "loses the files in /code" in str(await cluster.problems("s"))
 
 
 async def test_the_label_ends_the_wait_for_a_containers_own_files(cluster):

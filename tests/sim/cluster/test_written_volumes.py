@@ -1,0 +1,164 @@
+"""Tests that an anonymous volume counts as data from its first write on."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from common.model.cluster import Cluster
+from common.model.service import Service
+from common.release_versions import FLOOR
+from tests.sim.cluster.steps import append_to, deploy
+from tests.support.cluster.cluster import simulated_cluster
+from tests.support.cluster.queries import only_process
+from tests.support.cluster.registry import Program
+from worker.agent.task_manager import TaskManager
+
+ROUTED = {"labels": {"shoal.route": "a.example.com:80"}}
+DUMP = "/data/dump.rdb"
+
+
+@contextlib.asynccontextmanager
+async def deployed_on_worker(service):
+    async with simulated_cluster(workers=1) as cluster:
+        for image in ("app:1", "app:2"):
+            cluster.registry.push(image, Program(boot_s=8), volumes=("/data",))
+        for image in ("redis:7", "redis:8"):
+            cluster.registry.push(image, Program(stop_s=3), volumes=("/data",))
+        cluster.write({"redis.conf": "maxmemory 1gb"})
+        await cluster.shoal("node update --availability pause m1")
+        await deploy(cluster, "s", {"app": service})
+        await cluster.shoal("node activate m1")
+        yield cluster
+
+
+def app(cluster):
+    return only_process(cluster, "s_app")
+
+
+def nodes_of(cluster):
+    return [process.machine.name for process in cluster.running("s_app")]
+
+
+async def why(cluster):
+    return " ".join((await cluster.attempt("why s_app")).output.split())
+
+
+async def test_a_write_just_before_an_update_lets_the_old_task_stop_first(monkeypatch):
+    monkeypatch.setattr(TaskManager, "awaits_first_write", False)  # no regular check sees it
+    async with deployed_on_worker({"image": "app:1", "deploy": ROUTED}) as cluster:
+        beside = []
+
+        def record_start(process):
+            if process.name == "s_app.1":
+                beside.append(bool(cluster.running("s_app")))
+
+        cluster.on_start = record_start
+        await deploy(cluster, "s", {"app": {"image": "app:2", "deploy": ROUTED}})
+        append_to(app(cluster), "/data/app.db", "row")
+        await deploy(cluster, "s", {"app": {"image": "app:1", "deploy": ROUTED}})
+        assert beside == [True, False]
+        assert app(cluster).read("/data/app.db") == "row"
+
+
+async def test_a_first_write_during_an_update_is_kept_and_ends_the_overlap():
+    async with deployed_on_worker({"image": "app:1", "deploy": ROUTED}) as cluster:
+        old = app(cluster)
+        await cluster.shoal("service update -d --image app:2 s_app")
+        await cluster.until(lambda: len(cluster.running("s_app")) == 2)
+        append_to(old, "/data/app.db", "row")
+        await asyncio.sleep(5)
+        assert app(cluster) is not old
+        assert app(cluster).read("/data/app.db") == "row"
+
+
+@pytest.mark.parametrize("saves_at_stop", [False, True])
+async def test_a_redis_with_settings_waits_for_a_drained_node_once_it_has_saved(saves_at_stop):
+    redis = {"image": "redis:7", "volumes": ["./redis.conf:/etc/redis.conf:ro"]}
+    async with deployed_on_worker(redis) as cluster:
+        await cluster.shoal("node update --availability drain w1")
+        await asyncio.sleep(2.5)
+        if saves_at_stop:
+            append_to(app(cluster), DUMP, "jobs")
+        await asyncio.sleep(15)
+        assert nodes_of(cluster) == ([] if saves_at_stop else ["m1"])
+        assert ("s_app-data" in await why(cluster)) is saves_at_stop
+
+
+async def test_a_write_on_a_node_that_was_cut_off_is_named_when_it_returns():
+    home = {"labels": {"shoal.volumes": "home"}}
+    async with deployed_on_worker({"image": "app:1", "deploy": home}) as cluster:
+        assert "no backup" not in (await cluster.attempt("why")).output
+        cluster["w1"].cut_off()
+        append_to(app(cluster), "/data/app.db", "row")
+        await cluster.until(lambda: "m1" in nodes_of(cluster))
+        assert "earlier files" not in await why(cluster)
+        cluster["w1"].reconnect()
+        await cluster.until(lambda: nodes_of(cluster) == ["m1"])
+        await asyncio.sleep(2)
+        assert "earlier files of its volume s_app-data are on w1" in await why(cluster)
+
+
+async def test_redis_returns_to_an_older_dump_only_by_choice():
+    async with deployed_on_worker({"image": "redis:7"}) as cluster:
+        append_to(app(cluster), DUMP, "5 jobs")
+        await asyncio.sleep(2)
+        assert "s_app-data" in (await cluster.attempt("node drain --wait w1")).output
+        assert "write shoal.volumes: home" in await why(cluster)
+        append_to(app(cluster), DUMP, "2 jobs")
+        await cluster.shoal("node activate w1")
+        await cluster.shoal("volume set-home s_app-data w1")
+        await cluster.until(lambda: nodes_of(cluster) == ["w1"])
+        assert app(cluster).read(DUMP) == "5 jobs"
+
+        await asyncio.sleep(2)
+        cluster["w1"].power_off()
+        await cluster.until(lambda: nodes_of(cluster) == ["m1"])
+        [dump] = app(cluster).path("/data").iterdir()
+        assert dump.name.startswith("set-aside-")
+        assert dump.read_text() == "2 jobs"
+
+
+async def test_a_rollback_of_redis_sets_the_newer_dump_aside():
+    async with deployed_on_worker({"image": "redis:7"}) as cluster:
+        await deploy(cluster, "s", {"app": {"image": "redis:8"}})
+        app(cluster).path(DUMP).write_bytes(b"REDIS0012\xfa\x09redis-ver\x058.0.2")
+        assert "set-aside" in (await cluster.shoal("stack rollback s")).output
+        [dump] = app(cluster).path("/data").iterdir()
+        assert dump.name.startswith("set-aside-")
+
+        named = {"image": "redis:7", "volumes": ["data:/data"]}
+        await deploy(cluster, "s", {"app": named}, volumes=["data"])
+        assert "s_app-data" not in (await cluster.attempt("why")).output
+
+
+@pytest.mark.release_check
+async def test_an_upgrade_adopts_the_volume_of_a_running_redis():
+    async with simulated_cluster() as cluster:
+        for image in ("redis:7", "redis:8"):
+            cluster.registry.push(image, volumes=("/data",))
+        await cluster.shoal("swarm update --upgrade hold")
+        await cluster.manager.store.update(lambda tx: tx.change(tx.find(Cluster)[0], release=FLOOR))
+        await deploy(cluster, "s", {"app": {"image": "redis:7"}})
+        first = app(cluster)
+        assert not cluster.view().find(Service)[0].anonymous_volumes
+        await cluster.shoal("swarm update --upgrade finish")
+        await asyncio.sleep(15)
+        await deploy(cluster, "s", {"app": {"image": "redis:7"}})
+        [volume] = cluster.view().find(Service)[0].anonymous_volumes
+        assert volume.is_unwritten
+        assert app(cluster) is first
+        append_to(first, DUMP, "jobs")
+        await deploy(cluster, "s", {"app": {"image": "redis:8"}})
+        assert app(cluster).read(DUMP) == "jobs"
+
+
+@pytest.mark.parametrize(("path", "nodes"), [("/var/log/app", 2), ("/uploads", 1)])
+async def test_replicas_stay_together_only_for_data_and_are_told_once(path, nodes):
+    async with simulated_cluster(workers=1) as cluster:
+        service = {"image": "app:1", "volumes": [f"files:{path}"], "deploy": {"replicas": 2}}
+        first = await deploy(cluster, "s", {"app": service}, volumes=["files"])
+        again = await deploy(cluster, "s", {"app": service}, volumes=["files"])
+        assert len(set(nodes_of(cluster))) == nodes
+        assert ("Warning" in first) is ("together" in first) is (nodes == 1)
+        assert "Warning" not in again
