@@ -17,6 +17,7 @@ from cli.commands.stacks.stack_deployments import (
     waiting_options,
 )
 from cli.commands.stacks.stack_mount_paths import path_options
+from cli.flags.compose_flags import apply_up_flags, up_flags
 from cli.flags.option_groups import GroupedCommand, combine_options, option_group
 from cli.flags.resolve_image import resolve_option
 from cli.output import format as fmt
@@ -114,6 +115,7 @@ _project_options = combine_options(
         "'{{.Deployment.Number}}' (default: text).",
     ),
 )
+@up_flags
 @pass_client
 def deploy(
     client: Client,
@@ -141,6 +143,7 @@ def deploy(
     The stack remembers --file, --env-file, --profile, --build and --no-prune, as defaults. This
     computer remembers --keep-env for the checkout, until one of its env files changes.
     """
+    apply_up_flags(options)
     if options["images_from"] and (rebuild or no_cache):
         raise click.UsageError("--images-from builds nothing; leave out --rebuild and --no-cache")
     client.start_ssh_login()
