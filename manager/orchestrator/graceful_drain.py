@@ -60,7 +60,10 @@ def defer_task_stops(
         return
     serving = [task for task in tasks if _may_keep_serving(view, service, task)]
     if not _may_run_twice(view, service):
-        yield dataclasses.replace(context, spared=_last_replica(context, task_plan, view, serving))
+        kept = _last_replica(context, task_plan, view, serving)
+        if not serving:
+            kept = _writer_that_waits(context, task_plan, view, tasks[-1])
+        yield dataclasses.replace(context, spared=kept)
         return
     for task in serving:
         task_plan.put_in_memory(_as_lost(context, task_plan.slots()[task.slot], task))
@@ -156,6 +159,18 @@ def _last_replica(
         return frozenset()
     task_plan.schedule_wakeup(context.now + _RECHECK)
     return frozenset({last.id})
+
+
+def _writer_that_waits(
+    context: ServiceContext, task_plan: TaskPlan, view: View, task: Task
+) -> frozenset[str]:
+    """Return the id of a task with volumes, if a silent node would delay its successor."""
+    service = context.service
+    if service.spec.mode.replicated is None or task.status.state is not TaskState.RUNNING:
+        return frozenset()
+    can_move = not sharing.is_pinned_to_home(view, service)
+    waits = can_move and node_waits.holds_up_drain(context, task_plan, task)
+    return frozenset({task.id} if waits else ())
 
 
 def _is_needed(

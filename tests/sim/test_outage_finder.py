@@ -19,6 +19,7 @@ NO_SPARE_NODE = "one-per-node update m1 cut:m3@-15"
     [
         pytest.param(TWO_ELECTIONS, 22, id="a second election"),
         pytest.param("stop-first drain m3 hang:m1@-5", 3, id="the drained node hangs"),
+        pytest.param("shared-grace drain m3 stall:m2@-5", 4, id="a drain with shared files"),
         pytest.param(OTHER_NODE_HANGS, 4, id="another node hangs"),
         pytest.param("volume restart m3 restart:m2@-1", 4, id="another daemon restarts"),
         pytest.param("slow-pair update m3 loss:m1@23", 0, id="the updated replica is lost"),
