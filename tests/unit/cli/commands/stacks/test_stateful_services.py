@@ -548,6 +548,22 @@ def test_a_second_deployment_follows_a_moved_tag_only_when_the_policy_says(
     assert ("Nothing differs" in team.run("stack deploy", resolves=True)) is is_kept
 
 
+@pytest.mark.parametrize(
+    ("listed", "advises"), [(["web:1"], False), (["sha256:1"], True), ([], True)]
+)
+def test_a_plan_says_how_to_take_a_new_image_of_the_same_name(team, monkeypatch, listed, advises):
+    call = team.call
+    containers = [{"Image": image, "ImageID": "sha256:1"} for image in listed]
+
+    def with_containers(method, path, *more, **named):
+        return containers if path == "/containers/json" else call(method, path, *more, **named)
+
+    monkeypatch.setattr(team, "call", with_containers)
+    write(team, "web:1", pull_policy="never")
+    assert "update --force" not in team.run("stack deploy")
+    assert ("update --force" in team.run("stack plan")) is advises
+
+
 def test_pull_policy_is_read_from_the_file(team, monkeypatch):
     digests = iter("abc")
 
