@@ -271,7 +271,7 @@ def is_bind_record_name(name: str) -> bool:
 # Copies that were set aside are removed with their volume. So only the very names that moves and
 # restores give count, and not a user's own `data.before-upgrade`.
 _SET_ASIDE = re.compile(
-    r"([^:]+?)\.(?:moved-to-.+|before-(?:restore|undo)(?:-\d+)?|restored-[a-z0-9]{25})"
+    r"([^:]+?)\.(?:moved-to-.+|(?:before-(?:restore|undo)|set-aside)(?:-\d+)?|restored-[a-z0-9]{25})"
 )
 
 

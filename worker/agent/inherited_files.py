@@ -3,7 +3,8 @@
 A single replica mounts its anonymous volumes by name (`common/volumes/anonymous_volumes.py`). A
 stateful task gets the other ones from the last container of its slot, and after a restart also
 that container's writable layer (`worker/engine/file_handover.py`). After `stack stop` and
-`stack start`, every task gets both.
+`stack start`, every task gets both. What an image or Shoal has put there is not inherited
+(`worker/engine/kept_volumes.py`).
 """
 
 import logging
@@ -12,14 +13,18 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from common.errors import ShoalError, describe_error
-from common.model.extension_labels import STACK, VOLUMES
+from common.model.extension_labels import STACK
+from common.model.mounts import Mount
 from common.model.task import Task
+from common.protocol.api_socket import SOCKET
 from common.volumes import anonymous_volumes
 from common.volumes.image_settings import ImageSettings, telling_variables
 from common.volumes.service_kind import classify
 from worker.agent import container_config
+from worker.agent.task_api_sockets import TARGET
 from worker.agent.task_images import TaskImages
 from worker.engine import task_journals
+from worker.engine.filesystem.placeholders import Placeholders, mount_targets
 from worker.engine.model.container import Container, MountPoint
 
 if TYPE_CHECKING:
@@ -30,7 +35,7 @@ log = logging.getLogger(__name__)
 _SERVICE_ID, _TASK_NAME = "com.docker.swarm.service.id", "com.docker.swarm.task.name"
 
 
-async def with_volume_names(engine: "Engine", images: TaskImages, task: Task) -> Task:
+def with_volume_names(engine: "Engine", images: TaskImages, task: Task) -> Task:
     """Return `task` with a name for each anonymous volume that it keeps, and for no other path."""
     container = container_config.container_spec(task)
     given = anonymous_volumes.given_names(container)
@@ -38,8 +43,6 @@ async def with_volume_names(engine: "Engine", images: TaskImages, task: Task) ->
         return task
     names: dict[str, str] = {}
     paths = anonymous_volumes.lasting_paths(container, images.volumes(container.image))
-    renewed = await _paths_with_code(images, task, paths)
-    paths = [path for path in paths if path not in renewed]
     for path in paths[: anonymous_volumes.COUNT_MAX]:
         name = given.get(path, "")
         if not name and task.keeps_volumes:
@@ -47,28 +50,12 @@ async def with_volume_names(engine: "Engine", images: TaskImages, task: Task) ->
         if name and name not in names.values():
             names[path] = name
     named = anonymous_volumes.with_names(container, names)
-    named = anonymous_volumes.with_renewed(named, renewed)
     return replace(task, spec=replace(task.spec, container_spec=named))
-
-
-async def _paths_with_code(images: TaskImages, task: Task, paths: list[str]) -> list[str]:
-    """Return the image's VOLUMEs that have to show each new image, rather than keep their files."""
-    container = container_config.container_spec(task)
-    own = anonymous_volumes.without_names(container).mounts
-    written = {anonymous_volumes.clean(mount.target) for mount in own}
-    paths = [path for path in paths if path not in written]
-    labels = task.service_annotations.labels
-    if not paths or VOLUMES in labels:
-        return []
-    image = ImageSettings(env=images.environment(container.image))
-    if classify(labels, container, image).is_stateful:
-        return []
-    return await images.paths_with_code(container.image, paths)
 
 
 def reported_volumes(container: Container) -> dict[str, str]:
     """Return the value of `TaskStatus.anonymous_volumes`."""
-    points = _anonymous_points(container)[: anonymous_volumes.COUNT_MAX]
+    points = anonymous_points(container)[: anonymous_volumes.COUNT_MAX]
     return {point.destination: point.name for point in points}
 
 
@@ -78,7 +65,7 @@ async def keep_volumes(engine: "Engine", task: Task, container: Container) -> No
     They are from a task that started without `keeps_volumes`. Failures are only logged.
     """
     names = anonymous_volumes.given_names(container_config.container_spec(task)).values()
-    for point in _anonymous_points(container):
+    for point in anonymous_points(container):
         if point.name in names or not point.anonymous:
             try:
                 await engine.handover.keep_volume(point.name, {STACK: task.stack})
@@ -87,17 +74,68 @@ async def keep_volumes(engine: "Engine", task: Task, container: Container) -> No
 
 
 async def take_over(engine: "Engine", task: Task, container: Container) -> None:
-    """Give the new container of a stateful task what the last one has left. Raises ShoalError."""
-    if (
-        not (task.health_rule or task.resumes)
-        or task.job_iteration is not None
-        or container.has_run
-    ):
+    """Give the new container of a task what the last one has written. Raises ShoalError."""
+    may_inherit = task.health_rule or task.resumes
+    if not may_inherit or task.job_iteration is not None or container.has_run:
         return
     config, spec = container.config, container_config.container_spec(task)
     image = ImageSettings(env=telling_variables(config.env or (), config.entrypoint, config.cmd))
-    if not (task.resumes or classify(task.service_annotations.labels, spec, image).is_stateful):
-        return
+    is_stateful = classify(task.service_annotations.labels, spec, image).is_stateful
+    if is_stateful or task.resumes:
+        await _take_own_files(engine, task, container)
+    for point in anonymous_points(container):
+        if is_stateful or not _copies_image(container, point):
+            await engine.kept_volumes.prepare(container, point, follows_image=False)
+        elif task.resumes or not point.anonymous:  # any other is new
+            await _follow_image(engine, task, container, point)
+
+
+async def after_end(engine: "Engine", ended: Container) -> None:
+    """Leave the kept volumes of `ended` to the task that still runs. Failures are only logged."""
+    for point in anonymous_points(ended):
+        users = [
+            other
+            for other in engine.list()
+            if other is not ended and _service_id(other) == _service_id(ended)
+            if reported_volumes(other).get(point.destination) == point.name
+        ]
+        latest = max(users, key=lambda user: user.record.created_at, default=None)
+        try:
+            await engine.kept_volumes.after_end(ended, point, latest)
+        except ShoalError as error:
+            log.warning("volume %s keeps the files of %s: %s", point.name, ended.name, error)
+
+
+def _service_id(container: Container) -> str:
+    return (container.config.labels or {}).get(_SERVICE_ID, "")
+
+
+def _mount_at(container: Container, point: MountPoint) -> Mount:
+    mounts = {anonymous_volumes.clean(m.target): m for m in container.host_config.mounts or ()}
+    return mounts.get(point.destination, Mount(target=point.destination))
+
+
+def _copies_image(container: Container, point: MountPoint) -> bool:
+    options = _mount_at(container, point).volume_options
+    return options is None or not options.no_copy
+
+
+async def _follow_image(
+    engine: "Engine", task: Task, container: Container, point: MountPoint
+) -> None:
+    volumes = engine.kept_volumes
+    await volumes.prepare(container, point, follows_image=True)
+    # Release 0.7.0 left a volume unused while the image had code there. Its code must not return.
+    last = next((other for other in _earlier_containers(engine, task) if other.has_run), None)
+    was_unused = last is not None and anonymous_volumes.is_renewed(_mount_at(last, point))
+    if was_unused and await volumes.hides_image(container, point):
+        name = await volumes.set_aside(container, point)
+        log.warning("task %s: older files of %s are now in %s", task.name, point.destination, name)
+
+
+async def _take_own_files(engine: "Engine", task: Task, container: Container) -> None:
+    """Give a task the anonymous volumes, and after a restart the layer, of its slot."""
+    config, spec = container.config, container_config.container_spec(task)
     try:
         earlier = [
             other
@@ -113,11 +151,19 @@ async def take_over(engine: "Engine", task: Task, container: Container) -> None:
             paths = [point.destination for point in container.record.mounts]
         await engine.handover.take_volumes(earlier[0], container, paths)
         if restarted is not None:
+            placeholders = _placeholders(restarted, earlier)
+            await engine.handover.drop_placeholders(restarted, container, placeholders)
             await engine.handover.take_layer(restarted, container)
             await task_journals.drop_inherited(engine, container)
     except OSError as error:
         reason = describe_error(error)
         raise ShoalError(f"cannot take over the files of the last task: {reason}") from error
+
+
+def _placeholders(restarted: Container, earlier: list[Container]) -> Placeholders:
+    # Release 0.7.0 has handed on the mount points of earlier containers, too.
+    files = {target for other in earlier for target in mount_targets(other.record)}
+    return Placeholders(files, mount_targets(restarted.record), {SOCKET: TARGET})
 
 
 def _earlier_containers(engine: "Engine", task: Task) -> list[Container]:
@@ -133,7 +179,7 @@ def _earlier_containers(engine: "Engine", task: Task) -> list[Container]:
     return sorted(found, key=lambda container: container.record.created_at, reverse=True)
 
 
-def _anonymous_points(container: Container) -> list[MountPoint]:
+def anonymous_points(container: Container) -> list[MountPoint]:
     """Return the local volumes of `container` for which its user has written no source."""
     if not container.record.mounts:
         return []

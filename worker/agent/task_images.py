@@ -8,20 +8,19 @@ stacks has chosen a private image, the registry must have accepted a login of th
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from common.asyncio_tasks import race, read_in_thread
+from common.asyncio_tasks import race
 from common.compose.stack_labels import NEVER_PULL, PULL_POLICY
 from common.docker.image_reference import Reference, is_shared_image, parse
-from common.errors import Forbidden, Invalid, NotFound, ShoalError, Unavailable, describe_error
+from common.errors import Forbidden, Invalid, NotFound, ShoalError, Unavailable
 from common.model.image import RegistryAuth
 from common.model.proxy_network import NODE_HAPROXY
 from common.model.task import Task
 from common.protocol.layer_peers import ImageOffer
 from common.reason_codes import Reason
 from common.volumes.image_settings import telling_variables
-from worker.agent import image_code
 from worker.agent.container_config import container_spec
 from worker.agent.polling import BRIEF_S
 from worker.images.store.manifest import parse_platform
@@ -118,14 +117,6 @@ class TaskImages:
             return tuple(self._images.get(name).config.volumes or ())
         except NotFound:
             return ()
-
-    async def paths_with_code(self, name: str, paths: Sequence[str]) -> list[str]:
-        """Return those of `paths` in which an image has code. Raises ShoalError."""
-        layers = self._images.lower_dirs(self._images.get(name).id)
-        try:
-            return await read_in_thread(image_code.paths_with_code, layers, paths)
-        except OSError as error:
-            raise ShoalError(f"cannot read image {name}: {describe_error(error)}") from error
 
     async def ensure_present(self, name: str, find_peers: FindPeers) -> None:
         """Like `ensure_pulled`, but no registry is asked. Raises NotFound, Unavailable."""

@@ -15,6 +15,7 @@ from common.errors import Invalid, NotFound, NotSupported, ShoalError
 from common.ids import IdGenerator
 from common.model.container import ContainerConfig, ContainerCreate, HostConfig, LogConfig
 from common.reason_codes import Reason
+from common.volumes import anonymous_volumes
 from worker.engine.config import (
     container_settings,
     cpuset,
@@ -37,6 +38,8 @@ from worker.engine.model.container_store import ContainerStore
 from worker.engine.model.protocols import Images
 from worker.engine.network_connections import NetworkConnections
 from worker.network.model import Attachment, HostPort
+from worker.volumes.image_files.image_file_sync import ImageFiles
+from worker.volumes.image_files.image_tree import ImagePath
 from worker.volumes.populate_from_image import copy_up
 from worker.volumes.volume_service import VolumeService
 
@@ -290,7 +293,10 @@ class ContainerCreator:
         if request.copy:
             lower = self._images.lower_dirs(image)
             async with self._volumes.populate_guard(name):
-                await run_in_own_thread(partial(copy_up, lower, point.destination, path))
+                copied = await run_in_own_thread(partial(copy_up, lower, point.destination, path))
+                if copied and anonymous_volumes.has_kept_label(dict(request.labels)):
+                    origin = ImagePath(image, lower, point.destination)
+                    await run_in_thread_shielded(lambda: ImageFiles(path).note_copy(origin))
         return msgspec.structs.replace(point, name=name, source=str(path), driver=volume["Driver"])
 
     def _with_image(self, point: MountPoint, in_use: PinnedImagesAndVolumes) -> MountPoint:

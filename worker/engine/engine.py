@@ -44,6 +44,7 @@ from worker.engine.filesystem.container_files import ContainerFiles
 from worker.engine.filesystem.tmpfs_files import TmpfsFiles
 from worker.engine.health import HealthCheckCounts, HealthMonitors
 from worker.engine.images_volumes_in_use import ImagesAndVolumesInUse
+from worker.engine.kept_volumes import KeptVolumes
 from worker.engine.lifecycle import Lifecycle
 from worker.engine.live_restore import ContainerRestorer
 from worker.engine.logs import driver_options
@@ -204,7 +205,8 @@ class Engine:
             hierarchy=self._hierarchy,
             bundles=self._bundles,
         )
-        self.handover = FileHandover(self._disk, self.volumes, self.find)
+        self.handover = FileHandover(self._disk, images, self.volumes, self.find)
+        self.kept_volumes = KeptVolumes(self._containers, images, self.volumes)
         self.files = ContainerFiles(
             find=self.find,
             list_all=lambda: self.list(all=True),

@@ -13,8 +13,10 @@ from msgspec.structs import replace
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.disk import atomic_files
 from common.errors import NotFound, Unavailable
+from worker.engine.filesystem import placeholders
 from worker.engine.model.container import Container, MountPoint
 from worker.engine.model.container_store import INHERITED, ContainerStore
+from worker.engine.model.protocols import Images
 from worker.runtime import syscalls as sc
 from worker.volumes.cancellation_shield import run_uninterrupted
 from worker.volumes.disk_errors import translate_disk_errors
@@ -25,15 +27,29 @@ class FileHandover:
     """Hands on anonymous volumes and writable layers. All methods are safe to repeat."""
 
     def __init__(
-        self, disk: ContainerStore, volumes: VolumeService, find: Callable[[str], Container]
+        self,
+        disk: ContainerStore,
+        images: Images,
+        volumes: VolumeService,
+        find: Callable[[str], Container],
     ) -> None:
         self._disk = disk
+        self._images = images
         self._volumes = volumes
         self._find = find
 
     async def has_inherited(self, container: Container) -> bool:
         """Say whether the container has got the writable layer of another one."""
         return await read_in_thread(_has_inherited, self._disk.directory(container.id))
+
+    async def drop_placeholders(
+        self, old: Container, new: Container, paths: placeholders.Placeholders
+    ) -> None:
+        """Remove what Shoal has created from the layer that `new` is to get. Raises OSError."""
+        async with _at_rest(old, new):
+            upper = self._disk.directory(old.id) / "upper"
+            lower = self._images.lower_dirs(old.image_id)
+            await run_in_thread_shielded(placeholders.remove, upper, lower, paths)
 
     async def take_layer(self, old: Container, new: Container) -> None:
         """Give `new`, which has never run, the writable layer of `old`. Both have the same image.

@@ -121,8 +121,12 @@ def _copy_pipe(name: str, target: int, info: os.stat_result) -> None:
 def _like(info: os.stat_result, source: int, target: int) -> None:
     os.fchown(target, info.st_uid, info.st_gid)
     os.fchmod(target, stat.S_IMODE(info.st_mode))
+    copy_extended_attributes(source, target)
+    os.utime(target, ns=(info.st_atime_ns, info.st_mtime_ns))
+
+
+def copy_extended_attributes(source: int, target: int) -> None:
     with contextlib.suppress(OSError):
         for name in os.listxattr(source):
             with contextlib.suppress(OSError):
                 os.setxattr(target, name, os.getxattr(source, name))
-    os.utime(target, ns=(info.st_atime_ns, info.st_mtime_ns))

@@ -91,6 +91,10 @@ class VolumeService:
         # image's files are copied.
         self._busy: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
+    def lock(self, name: str) -> asyncio.Lock:
+        """Return the lock under which a volume is created, filled, renamed and removed."""
+        return self._busy.setdefault(name, asyncio.Lock())
+
     def _report(self, *names: str) -> None:
         self.feed.record_change(
             {n: to_reported_volume(self._volumes.get(n), self._marks.get(n)) for n in names}
@@ -145,7 +149,7 @@ class VolumeService:
         An empty volume without options or a driver is marked, so that an incomplete copy is removed
         after a crash. Only one caller at a time can copy files into a volume.
         """
-        lock = self._busy.setdefault(name, asyncio.Lock())
+        lock = self.lock(name)
         self._find(name)
         async with lock, self.keep_mounted((name,), _FILLER):
             others, uses = self._mounts.holders(name) - {_FILLER}, self._uses[name]
@@ -431,7 +435,7 @@ class VolumeService:
         if not name:
             name, driver = self._ids.new_hex(64), driver or LOCAL
             own[ANONYMOUS] = ""
-        async with self._busy.setdefault(name, asyncio.Lock()):
+        async with self.lock(name):
             driver = driver.removesuffix(":latest") or await self._driver_of(name)
             found, given = self._volumes.get(name), dict(opts or {})
             check_new_volume(name, driver, given)
@@ -561,7 +565,7 @@ class VolumeService:
         """
         async with contextlib.AsyncExitStack() as stack:
             for name in sorted(set(names)):  # sorted, so that two callers never wait for each other
-                await stack.enter_async_context(self._busy.setdefault(name, asyncio.Lock()))
+                await stack.enter_async_context(self.lock(name))
             stack.callback(self._report, *names)
             yield
 
@@ -594,7 +598,7 @@ class VolumeService:
         await self._remove(name, False, unless_kept=True)
 
     async def _remove(self, name: str, force: bool, unless_kept: bool = False) -> None:
-        async with self._busy.setdefault(name, asyncio.Lock()):
+        async with self.lock(name):
             if unless_kept and self.is_protected(name):
                 raise Conflict(f"remove {name}: a service needs the volume")
             driver = await self._driver_of(name)

@@ -2,10 +2,16 @@
 
 import contextlib
 
+import pytest
+from msgspec.structs import replace
+
+from common.model.mounts import Mount, VolumeOptions
 from tests.sim.cluster.steps import append_to, crash, deploy, output_of
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import only_process
 from tests.support.cluster.registry import Program
+from worker.agent import inherited_files
+from worker.volumes.project_files import project_file_record
 
 
 def record_start(process):
@@ -75,4 +81,101 @@ async def test_code_in_an_images_volume_is_that_of_each_release():
             await deploy(cluster, "pages", {"web": service})
         web = only_process(cluster, "pages_web")
         assert (web.read("/www/index.html"), web.read("/store/starts")) == ("two", "11")
-        assert "loses the files in /www" in await output_of(cluster, "why pages_web")
+        assert "loses the files" not in await output_of(cluster, "why pages_web")
+
+
+def copy_code_once(process):
+    if not process.path("/www/code").exists():
+        process.write("/www/code", process.read("/src/code"))
+
+
+@contextlib.asynccontextmanager
+async def cluster_with_blog():
+    """Release 3 crashes."""
+    async with simulated_cluster(workers=1) as cluster:
+        for release, exits_after_s in (("1", None), ("2", None), ("3", 0.1)):
+            program = Program(on_start=copy_code_once, exits_after_s=exits_after_s, exit_code=1)
+            files = {"/www/theme": release, "/src/code": release}
+            cluster.registry.push(f"blog:{release}", program, volumes=("/www",), files=files)
+        yield cluster
+
+
+async def deploy_blog(cluster, release, flags="", code=0, **settings):
+    service = {"image": f"blog:{release}", "deploy": settings}
+    return await deploy(cluster, f"{flags} blog", {"web": service}, code=code)
+
+
+def blog_files(cluster):
+    directory = only_process(cluster, "blog_web").path("/www")
+    return {path.name: path.read_text() for path in directory.iterdir()}
+
+
+async def test_an_images_files_follow_it_and_copied_code_stays_until_it_is_renewed():
+    labels = {"shoal.volumes": "home"}
+    async with cluster_with_blog() as cluster:
+        await deploy_blog(cluster, 1, labels=labels)
+        assert "--renew-anon-volumes blog web" in await deploy_blog(cluster, 2, labels=labels)
+        assert blog_files(cluster) == {"theme": "2", "code": "1"}
+        other = {"m1": "w1", "w1": "m1"}[only_process(cluster, "blog_web").machine.name]
+        await cluster.shoal(f"volume move blog_web-www {other}")
+        await cluster.shoal("stack rollback blog")
+        assert blog_files(cluster) == {"theme": "1", "code": "1"}
+
+        await deploy_blog(cluster, 3, "-V --rollback-on-failure", code=1, labels=labels)
+        assert blog_files(cluster) == {"theme": "1", "code": "1"}
+
+        await deploy_blog(cluster, 2, labels=labels)
+        old = only_process(cluster, "blog_web").path("/www/code")
+        assert "stay in volume blog_web-www" in await deploy_blog(cluster, 2, "-V", labels=labels)
+        assert blog_files(cluster) == {"theme": "2", "code": "2"}
+        renewed = only_process(cluster, "blog_web")
+        assert "renew" not in await deploy_blog(cluster, 2, labels=labels)
+        assert only_process(cluster, "blog_web") is renewed
+        assert old.read_text() == "1"
+        await cluster.shoal("stack rm --volumes blog")
+        assert not old.exists()
+
+
+async def test_a_stateful_service_keeps_all_files():
+    labels = {"shoal.stateful": "on"}
+    async with cluster_with_blog() as cluster:
+        await deploy_blog(cluster, 1, labels=labels)
+        assert "leaves its volumes" in await deploy_blog(cluster, 2, "-V", labels=labels)
+        assert blog_files(cluster) == {"theme": "1", "code": "1"}
+
+
+async def test_the_old_task_gets_its_files_back_from_one_that_fails_beside_it():
+    order = {"order": "start-first"}
+    async with cluster_with_blog() as cluster:
+        program = Program(start_error="exec format error")
+        cluster.registry.push("blog:4", program, volumes=("/www",), files={"/www/theme": "4"})
+        await deploy_blog(cluster, 1, update_config=order)
+        old = only_process(cluster, "blog_web")
+        await deploy_blog(cluster, 4, code=1, update_config=order)
+        assert only_process(cluster, "blog_web") is old
+        assert blog_files(cluster) == {"theme": "1", "code": "1"}
+
+
+@pytest.mark.parametrize("origin_is_known", [True, False])
+async def test_a_volume_that_release_0_7_left_unused_hides_no_code(monkeypatch, origin_is_known):
+    def renew_as_in_0_7(engine, images, task):
+        mount = Mount(target="/www", volume_options=VolumeOptions(labels={"shoal.renewed": "code"}))
+        container = replace(task.spec.container_spec, mounts=(mount,))
+        return replace(task, spec=replace(task.spec, container_spec=container))
+
+    async with cluster_with_blog() as cluster:
+        placement = {"constraints": ["node.role == worker"]}
+        await deploy_blog(cluster, 1, placement=placement)
+        data = only_process(cluster, "blog_web").path("/www")
+        with monkeypatch.context() as patch:
+            patch.setattr(inherited_files, "with_volume_names", renew_as_in_0_7)
+            await deploy_blog(cluster, 2, placement=placement)
+        data.with_name(project_file_record.FILE_NAME).unlink()
+        if not origin_is_known:
+            (data / "theme").write_text("0")
+        await cluster.shoal("stack restart blog")
+        assert blog_files(cluster)["theme"] == "2"
+        aside = data.parent.with_name("blog_web-www.set-aside") / "_data/theme"
+        assert aside.exists() != origin_is_known
+        await cluster.shoal("stack rm --volumes blog")
+        assert not aside.exists()

@@ -79,7 +79,7 @@ def find_changes(
     """
     image = open_image_root(lower)
     try:
-        mount_points |= {_resolved(image, point) for point in mount_points}
+        mount_points |= {resolve_links(image, point) for point in mount_points}
         top = os.open(upper, DIRECTORY | os.O_CLOEXEC)
         try:
             return list(_Scan(mount_points).directory(top, image, ""))
@@ -89,7 +89,7 @@ def find_changes(
         os.close(image)
 
 
-def _resolved(image: int, path: str) -> str:
+def resolve_links(image: int, path: str) -> str:
     """Return `path` without the image's links to directories, such as /bin or /var/run."""
     for above in Path(path).parents:
         try:

@@ -1,6 +1,6 @@
 """Interfaces through which the container engine uses images and networks."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -22,6 +22,8 @@ class Images(Protocol):
     def get(self, ref: str) -> Image:
         """Return an image by its name, digest or id. Raises NotFound, Invalid."""
         ...
+
+    def list(self) -> Sequence[Image]: ...
 
     def lower_dirs(self, image_id: str) -> tuple[Path, ...]:
         """Return the directories of an image's unpacked layers, topmost first. Raises NotFound."""

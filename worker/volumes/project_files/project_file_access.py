@@ -9,7 +9,7 @@ import errno
 import os
 import posixpath
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from common.model.project_mounts import PARTS_MAX, ProjectFile
@@ -17,7 +17,7 @@ from common.model.secret import SECRET_BYTES_MAX
 from worker.volumes.project_files import project_file_rules as rules
 
 MARK = "user.shoal.project"
-_TEMPORARY = ".shoal-project.new"
+TEMPORARY = ".shoal-project.new"
 # Nobody knows which users will write: entrypoints drop root, and services share directories. Users
 # of the node cannot reach into volumes.
 OPEN_MODE = 0o777
@@ -34,7 +34,7 @@ class VolumeAccess:
         self._unsynced: set[str] = set()  # directories
 
     @contextlib.contextmanager
-    def _open(self, path: str, kind: int) -> Iterator[int | None]:
+    def open(self, path: str, kind: int) -> Iterator[int | None]:
         """Yield a descriptor for reading, or None if `path` is missing or not of type `kind`."""
         fd: int | None = os.open(self._top, os.O_RDONLY | os.O_DIRECTORY)
         names = path.split("/") if path else []
@@ -51,26 +51,47 @@ class VolumeAccess:
                 os.close(fd)
 
     def _open_parent(self, path: str) -> contextlib.AbstractContextManager[int | None]:
-        return self._open(posixpath.dirname(path), stat.S_IFDIR)
+        return self.open(posixpath.dirname(path), stat.S_IFDIR)
 
     def digest(self, path: str) -> str:
         with self._open_parent(path) as parent:
-            return rules.MISSING if parent is None else _digest(parent, path)
+            return rules.MISSING if parent is None else self._digest(parent, path)
+
+    def _digest(self, parent: int, path: str) -> str:
+        name = posixpath.basename(path) or "."
+        try:
+            mode = os.stat(name, dir_fd=parent, follow_symlinks=False).st_mode
+            if stat.S_ISLNK(mode):
+                return rules.link_digest(path, os.readlink(name, dir_fd=parent))
+        except FileNotFoundError:
+            return rules.MISSING
+        if stat.S_ISDIR(mode):
+            return rules.DIRECTORY
+        fd = _open_child(parent, name, stat.S_IFREG)
+        if fd is None:
+            return rules.SPECIAL
+        try:
+            return self._file_digest(parent, path, fd)
+        finally:
+            os.close(fd)
+
+    def _file_digest(self, parent: int, path: str, fd: int) -> str:
+        return rules.content_digest(path, _read(fd))
 
     def read(self, path: str) -> bytes | None:
-        with self._open(path, stat.S_IFREG) as fd:
+        with self.open(path, stat.S_IFREG) as fd:
             return None if fd is None else _read(fd)
 
     def names(self, directory: str) -> list[str]:
-        with self._open(directory, stat.S_IFDIR) as fd:
+        with self.open(directory, stat.S_IFDIR) as fd:
             return [] if fd is None else os.listdir(fd)
 
     def mark(self, path: str, kind: int) -> str:
-        with self._open(path, kind) as fd:
+        with self.open(path, kind) as fd:
             return "" if fd is None else _read_mark(fd)
 
     def mark_directory(self, path: str, mark: str) -> None:
-        with self._open(path, stat.S_IFDIR) as fd:
+        with self.open(path, stat.S_IFDIR) as fd:
             if fd is not None and _read_mark(fd) != mark:
                 _write_mark(fd, mark)
 
@@ -80,7 +101,7 @@ class VolumeAccess:
             if parent is not None and path:
                 os.mkdir(posixpath.basename(path), _NEW_MODE, dir_fd=parent)
                 self._unsynced.add(posixpath.dirname(path))
-        with self._open(path, stat.S_IFDIR) as fd:
+        with self.open(path, stat.S_IFDIR) as fd:
             if fd is None:
                 return False
             if _has_mode(fd, _NEW_MODE if path else _VOLUME_MODE) and _is_empty(fd):
@@ -90,7 +111,7 @@ class VolumeAccess:
 
     def update_directory(self, path: str, directory: ProjectFile, settled: str) -> None:
         """Give a directory its owner, and its private mode unless the application has set one."""
-        with self._open(path, stat.S_IFDIR) as fd:
+        with self.open(path, stat.S_IFDIR) as fd:
             if fd is None or not directory.is_extended:
                 return
             mode = stat.S_IMODE(os.fstat(fd).st_mode) & 0o1777
@@ -112,11 +133,11 @@ class VolumeAccess:
         mode = directory.mode if directory.is_private else OPEN_MODE
         if not self._user[0] or directory.owner is not None:
             return
-        with self._open(path, stat.S_IFDIR) as fd:
+        with self.open(path, stat.S_IFDIR) as fd:
             if fd is None or not _has_mode(fd, mode):
                 return
             for file_path in files:
-                with self._open(file_path, stat.S_IFREG) as file:
+                with self.open(file_path, stat.S_IFREG) as file:
                     if file is not None and not os.fstat(file).st_uid:
                         os.fchown(file, *self._user)
             os.fchown(fd, *self._user)
@@ -125,7 +146,7 @@ class VolumeAccess:
         """Give a file that has the content of `file` its mode, owner and mark, too."""
         if file.link:
             return
-        with self._open(path, stat.S_IFREG) as fd:
+        with self.open(path, stat.S_IFREG) as fd:
             if fd is not None:
                 if file.owner is not None:
                     os.fchown(fd, *file.owner)
@@ -135,6 +156,14 @@ class VolumeAccess:
 
     def write(self, path: str, file: ProjectFile, expected: str) -> bool:
         """Put a file or link in place of what has the digest `expected`. Return whether it did."""
+
+        def make_temporary(parent: int) -> None:
+            owner = self._owner(parent, posixpath.basename(path), file)
+            _write_temporary(parent, path, file, owner)
+
+        return self._put(path, expected, make_temporary)
+
+    def _put(self, path: str, expected: str, make_temporary: Callable[[int], None]) -> bool:
         with self._open_parent(path) as parent:
             if parent is None:
                 return False
@@ -142,12 +171,12 @@ class VolumeAccess:
             name = posixpath.basename(path)
             _remove_temporary(parent)
             try:
-                _write_temporary(parent, path, file, self._owner(parent, name, file))
+                make_temporary(parent)
                 if expected == rules.MISSING:
                     return _link_temporary(parent, name)
-                if _digest(parent, path) != expected:  # writing to the disk has taken a while
+                if self._digest(parent, path) != expected:  # writing to the disk has taken a while
                     return False
-                os.rename(_TEMPORARY, name, src_dir_fd=parent, dst_dir_fd=parent)
+                os.rename(TEMPORARY, name, src_dir_fd=parent, dst_dir_fd=parent)
                 return True
             finally:
                 _remove_temporary(parent)
@@ -167,7 +196,7 @@ class VolumeAccess:
     def delete(self, path: str, expected: str) -> bool:
         """Delete a file or empty directory with the digest `expected`. Return whether it did."""
         with self._open_parent(path) as parent:
-            if parent is None or _digest(parent, path) != expected:
+            if parent is None or self._digest(parent, path) != expected:
                 return False
             name = posixpath.basename(path)
             try:
@@ -191,7 +220,7 @@ class VolumeAccess:
 
     def sync_changes(self) -> None:
         for path in self._unsynced:
-            with self._open(path, stat.S_IFDIR) as fd:
+            with self.open(path, stat.S_IFDIR) as fd:
                 if fd is not None:
                     os.fsync(fd)
         self._unsynced.clear()
@@ -208,10 +237,10 @@ def write_file(fd: int, file: ProjectFile, owner: tuple[int, int]) -> None:
 
 def _write_temporary(parent: int, path: str, file: ProjectFile, owner: tuple[int, int]) -> None:
     if file.link:
-        os.symlink(file.link, _TEMPORARY, dir_fd=parent)
-        os.chown(_TEMPORARY, *owner, dir_fd=parent, follow_symlinks=False)
+        os.symlink(file.link, TEMPORARY, dir_fd=parent)
+        os.chown(TEMPORARY, *owner, dir_fd=parent, follow_symlinks=False)
         return
-    fd = os.open(_TEMPORARY, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=parent)
+    fd = os.open(TEMPORARY, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=parent)
     try:
         _write_mark(fd, rules.version(path, file))
         write_file(fd, file, owner)
@@ -221,7 +250,7 @@ def _write_temporary(parent: int, path: str, file: ProjectFile, owner: tuple[int
 
 def _link_temporary(parent: int, name: str) -> bool:
     try:
-        os.link(_TEMPORARY, name, src_dir_fd=parent, dst_dir_fd=parent, follow_symlinks=False)
+        os.link(TEMPORARY, name, src_dir_fd=parent, dst_dir_fd=parent, follow_symlinks=False)
     except FileExistsError:
         return False
     return True
@@ -229,7 +258,7 @@ def _link_temporary(parent: int, name: str) -> bool:
 
 def _remove_temporary(directory: int) -> None:
     with contextlib.suppress(FileNotFoundError):
-        os.unlink(_TEMPORARY, dir_fd=directory)
+        os.unlink(TEMPORARY, dir_fd=directory)
 
 
 def _open_child(directory: int, name: str, kind: int) -> int | None:
@@ -244,25 +273,6 @@ def _open_child(directory: int, name: str, kind: int) -> int | None:
         return os.open(f"/proc/self/fd/{handle}", os.O_RDONLY)
     finally:
         os.close(handle)
-
-
-def _digest(parent: int, path: str) -> str:
-    name = posixpath.basename(path) or "."
-    try:
-        mode = os.stat(name, dir_fd=parent, follow_symlinks=False).st_mode
-        if stat.S_ISLNK(mode):
-            return rules.link_digest(path, os.readlink(name, dir_fd=parent))
-    except FileNotFoundError:
-        return rules.MISSING
-    if stat.S_ISDIR(mode):
-        return rules.DIRECTORY
-    fd = _open_child(parent, name, stat.S_IFREG)
-    if fd is None:
-        return rules.SPECIAL
-    try:
-        return rules.content_digest(path, _read(fd))
-    finally:
-        os.close(fd)
 
 
 def _read(fd: int) -> bytes:

@@ -32,6 +32,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     entries: dict[str, Entry] = {}  # by path in the volume
     obeyed: tuple[str, ...] = ()  # ids of choices, the latest last
     has_lost_choices: bool = False  # the first choices for each mount may have been obeyed before
+    # The rest is for a kept anonymous volume, whose entries are an image's (`image_files`).
+    image: str = ""  # id of the image whose files need no more work, or "unknown"
+    follows_image: bool = False  # False: all files stay, as for a stateful service
+    mount_points: tuple[str, ...] | None = None  # that Shoal has created; None: not recorded
 
 
 def read(path: Path) -> Record:

@@ -92,7 +92,7 @@ def decide_update(entry: Entry, present: str, wanted: str, side: Side | None) ->
     if entry.settled == wanted:
         return Action.SETTLE
     is_directory = digest_of(wanted) == DIRECTORY
-    is_ours = _is_as_written(entry, present)
+    is_ours = is_as_written(entry, present)
     if present == digest_of(wanted):
         if is_ours or is_directory:
             return Action.SET_ATTRIBUTES
@@ -112,14 +112,14 @@ def decide_removal(entry: Entry, present: str, side: Side | None) -> Action:
     """Decide about a path with the digest `present`, which the project has removed."""
     if not entry.settled or entry.is_released:
         return Action.KEEP
-    if _is_as_written(entry, present):
+    if is_as_written(entry, present):
         return Action.DELETE
     if present in (MISSING, DIRECTORY) or digest_of(entry.settled) == DIRECTORY:
         return Action.SETTLE
     return _resolve(side, Action.DELETE)
 
 
-def _is_as_written(entry: Entry, present: str) -> bool:
+def is_as_written(entry: Entry, present: str) -> bool:
     """Whether a path still has what Shoal wrote. An earlier version is the application's doing."""
     return present in entry.digests and present == digest_of(entry.settled)
 

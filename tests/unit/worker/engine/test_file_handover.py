@@ -33,7 +33,7 @@ def disk(tmp_path):
 @pytest.mark.parametrize("steps", range(5))
 async def test_an_interrupted_handover_is_completed(disk, monkeypatch, steps):
     old, new = container(disk, "old"), container(disk, "new")
-    handover, left = FileHandover(disk, Mock(), Mock()), iter(range(steps))
+    handover, left = FileHandover(disk, Mock(), Mock(), Mock()), iter(range(steps))
 
     def counted(function):
         def call(*arguments, **keys):
@@ -64,5 +64,5 @@ async def test_a_running_container_keeps_its_files(disk):
     old, new = container(disk, "old"), container(disk, "new")
     old.has_process = True
     with pytest.raises(Unavailable):
-        await FileHandover(disk, Mock(), Mock()).take_layer(old, new)
+        await FileHandover(disk, Mock(), Mock(), Mock()).take_layer(old, new)
     assert (disk.directory("old") / "upper/rows").read_text() == "old"

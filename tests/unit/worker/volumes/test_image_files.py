@@ -1,0 +1,258 @@
+"""Tests that an image's files in a volume follow the image, and that written files stay."""
+
+import contextlib
+import itertools
+import os
+from unittest import mock
+
+import pytest
+
+from common.disk import atomic_files
+from worker.volumes.image_files import image_tree
+from worker.volumes.image_files.image_file_sync import ImageFiles
+from worker.volumes.image_files.image_tree import ImagePath
+from worker.volumes.image_files.split_volume import SplitVolume
+from worker.volumes.populate_from_image import copy_up
+from worker.volumes.project_files import project_file_record
+
+ONE = {"same": "s", "app.yml": "1", "old/a": "a", "kind": "file", "link": "->same"}
+TWO = {"same": "s", "app.yml": "2", "new/b": "b", "kind/c": "c", "link": "->app.yml"}
+
+
+@pytest.fixture(autouse=True)
+def no_waits_for_the_disk(monkeypatch):
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+    monkeypatch.setattr(atomic_files, "sync_file_system", lambda _: None)
+
+
+def write(top, files):
+    top.mkdir(parents=True, exist_ok=True)
+    for name, text in files.items():
+        path = top / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        if text is None:
+            path.unlink()
+        elif text.startswith("->"):
+            path.symlink_to(text[2:])
+        else:
+            path.write_text(text)
+
+
+def read(top):
+    return {
+        str(path.relative_to(top)): f"->{path.readlink()}"
+        if path.is_symlink()
+        else path.read_text()
+        for path in top.rglob("*")
+        if path.is_symlink() or path.is_file()
+    }
+
+
+def modes(top):
+    return {path.relative_to(top): path.lstat().st_mode for path in top.rglob("*")}
+
+
+def make_image(directory, files):
+    write(directory / "www", files)
+    return ImagePath(directory.name, (directory,), "/www")
+
+
+def make_volume(directory, image, *, has_record=True):
+    data = directory / "_data"
+    data.mkdir(parents=True)
+    copy_up(image.layers, image.path, data)
+    if has_record:
+        ImageFiles(data).note_copy(image)
+    return data
+
+
+def is_written(data):
+    return ImageFiles(data).is_written((), set())
+
+
+@pytest.fixture
+def one(tmp_path):
+    return make_image(tmp_path / "one", ONE)
+
+
+@pytest.fixture
+def two(tmp_path):
+    image = make_image(tmp_path / "two", TWO)
+    (tmp_path / "two/www/same").chmod(0o700)
+    return image
+
+
+@pytest.fixture
+def data(tmp_path, one):
+    return make_volume(tmp_path / "volume", one)
+
+
+@pytest.mark.parametrize("has_record", [True, False])
+@pytest.mark.parametrize(
+    "written",
+    [
+        {},
+        {"upload": "u"},
+        {"app.yml": "x"},
+        {"app.yml": None},
+        {"old/a": "edited"},
+        {"old/upload": "u"},
+        {"new/b": "b"},
+        {"app.yml": "1", "app.yml-wal": "rows"},
+    ],
+    ids=str,
+)
+def test_only_what_is_written_outlives_releases(tmp_path, one, two, written, has_record):
+    data = make_volume(tmp_path / "volume", one, has_record=has_record)
+    write(data, written)
+    if not has_record:
+        ImageFiles(data).find_origin([two], [one])
+    for image, files in ((two, TWO), (one, ONE), (two, TWO)):
+        ImageFiles(data).follow(image)
+        assert read(data) == {path: text for path, text in (files | written).items() if text}
+        assert is_written(data) == bool(written)
+
+
+def test_a_file_of_unknown_origin_stays(tmp_path, one, two):
+    data = make_volume(tmp_path / "volume", one, has_record=False)
+    ImageFiles(data).find_origin([two], [])
+    ImageFiles(data).follow(two)
+    assert ONE.items() <= read(data).items()
+    assert is_written(data)
+    assert ImageFiles(data).hides_files_of(two)
+
+
+class Crash(BaseException):
+    pass
+
+
+def crash_after(steps):
+    left = iter(range(steps))
+
+    def dying(function):
+        def call(*arguments, **keys):
+            if next(left, None) is None:
+                raise Crash
+            return function(*arguments, **keys)
+
+        return call
+
+    names = ("mkdir", "rmdir", "link", "unlink", "rename", "replace", "fchmod", "fsync")
+    return mock.patch.multiple(os, **{name: dying(getattr(os, name)) for name in names})
+
+
+@pytest.mark.parametrize("goes_back", [True, False])
+def test_a_merge_is_completed_or_undone_after_a_crash_at_any_step(tmp_path, one, two, goes_back):
+    image = one if goes_back else two
+    wanted = image.layers[0] / "www"
+    for steps in itertools.count():
+        data = make_volume(tmp_path / str(steps), one)
+        with contextlib.suppress(Crash), crash_after(steps):
+            ImageFiles(data).follow(two)
+            break
+        ImageFiles(data).follow(image)
+        assert (read(data), modes(data)) == (read(wanted), modes(wanted)), steps
+        assert not is_written(data)
+    assert steps > 20
+
+
+def test_the_old_task_keeps_its_directory_after_a_crash_in_a_split(data, two):
+    mounted = data.stat()
+    for steps in itertools.count():
+        with contextlib.suppress(Crash), crash_after(steps):
+            SplitVolume(data).split(two, ["old"])
+            break
+        assert SplitVolume(data).join({"old"}, ())
+        assert os.path.samestat(data.stat(), mounted)
+        assert (read(data), is_written(data)) == (ONE, False), steps
+    assert SplitVolume(data).join({"old", "new"}, ())
+    assert (read(data), read(SplitVolume(data).other)) == (TWO, ONE)
+
+
+@pytest.mark.parametrize(("survivor", "files"), [("old", ONE), ("new", TWO)])
+def test_the_writes_of_both_tasks_are_joined_also_after_a_crash(
+    tmp_path, one, two, survivor, files
+):
+    by_old = {"old/upload": "u", "app.yml": "x", "same": None}
+    by_new = {"uploads/1": "v"}
+    wanted = {path: text for path, text in (files | by_old | by_new).items() if text}
+    for steps in itertools.count():
+        data = make_volume(tmp_path / str(steps), one)
+        volume = SplitVolume(data)
+        volume.split(two, ["old"])
+        write(volume.other, by_old)
+        write(data, by_new)
+        assert volume.has_other_writes((), set())
+        with contextlib.suppress(Crash), crash_after(steps):
+            volume.join({survivor}, ())
+            break
+        assert volume.join({survivor}, ())
+        assert read(data) == wanted, steps
+    assert (read(data), volume.other.exists()) == (wanted, False)
+
+
+def test_a_database_that_both_tasks_have_begun_is_set_aside_with_its_journal(tmp_path, data, two):
+    volume = SplitVolume(data)
+    volume.split(two, ["old"])
+    by_old = {"db": "old", "db-wal": "rows", "upload": "u"}
+    write(volume.other, by_old)
+    write(data, {"db": "new"})
+    assert not volume.join({"new"}, ())
+    volume.give_away(tmp_path / "aside")
+    assert read(data) == TWO | {"db": "new", "upload": "u"}
+    assert read(tmp_path / "aside") == ONE | by_old
+
+
+def test_a_mode_that_a_task_has_set_stays(data, two):
+    (data / "app.yml").chmod(0o600)
+    ImageFiles(data).follow(two)
+    assert (read(data), (data / "app.yml").stat().st_mode & 0o777) == (TWO, 0o600)
+
+
+def test_a_link_of_a_task_is_not_followed(tmp_path, data, two):
+    write(tmp_path / "outside", {})
+    write(data, {"new": f"->{tmp_path}/outside"})
+    ImageFiles(data).follow(two)
+    assert read(tmp_path / "outside") == {}
+
+
+def test_a_restored_volume_gets_the_present_files(tmp_path, data, one, two):
+    ImageFiles(data).follow(two)
+    restored = make_volume(tmp_path / "restored", one, has_record=False)
+    name = project_file_record.FILE_NAME
+    project_file_record.note_restore(data.with_name(name), restored.with_name(name))
+    ImageFiles(restored).follow(two)
+    assert read(restored) == TWO
+
+
+def test_written_files_are_not_read_and_the_others_only_once(data, two):
+    checked = set()
+    assert not ImageFiles(data).is_written((), checked)
+    with mock.patch.object(image_tree, "file_digest", side_effect=AssertionError):
+        assert not ImageFiles(data).is_written((), checked)
+        write(data, {"app.yml": "a large database"})
+        assert ImageFiles(data).is_written((), checked)
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+def test_mount_points_are_no_writes_and_go_with_their_mounts(tmp_path, one, is_recorded):
+    targets = ["conf.d/a.xml", "same"]
+    data = make_volume(tmp_path / "volume", one, has_record=False)
+    ImageFiles(data).find_origin([one], [])
+    ImageFiles(data).note_following(True)
+    if is_recorded:
+        ImageFiles(data).note_mount_points(targets)
+    write(data, {"conf.d/a.xml": ""})
+    assert not ImageFiles(data).is_written(targets, set())
+    ImageFiles(data).drop_mount_points(targets, mounted=targets)
+    assert "conf.d/a.xml" in read(data)
+    ImageFiles(data).drop_mount_points(targets, mounted=())
+    assert read(data) == ONE
+    assert not is_written(data)
+
+
+def test_an_empty_file_of_a_task_outlives_a_mount_on_it(data):
+    write(data, {"installed": ""})
+    ImageFiles(data).note_mount_points(["installed"])
+    ImageFiles(data).drop_mount_points(["installed"], mounted=())
+    assert "installed" in read(data)

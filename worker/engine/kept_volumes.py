@@ -1,0 +1,253 @@
+"""Tells what tasks have written to an anonymous volume from what an image or Shoal has put there.
+
+While two tasks overlap, each has the files of its own image, unless the volume has data. Then they
+share it, with the files of the running one that started last.
+"""
+
+import contextlib
+import itertools
+import logging
+from collections.abc import AsyncIterator, Iterable
+from functools import partial
+from pathlib import Path
+
+from common.asyncio_tasks import run_in_thread_shielded
+from common.disk import atomic_files
+from common.errors import Conflict, NotFound, ShoalError, describe_error
+from common.volumes.anonymous_volumes import clean
+from worker.engine.container_table import ContainerTable
+from worker.engine.filesystem.placeholders import mount_targets
+from worker.engine.model.container import Container, MountPoint, mounted_volume_names
+from worker.engine.model.protocols import Images
+from worker.runtime import syscalls as sc
+from worker.volumes.api_json import ANONYMOUS, LOCAL
+from worker.volumes.image_files.image_file_sync import ImageFiles
+from worker.volumes.image_files.image_tree import ImagePath
+from worker.volumes.image_files.split_volume import SplitVolume
+from worker.volumes.populate_from_image import copy_up
+from worker.volumes.project_files import project_file_record
+from worker.volumes.volume_service import VolumeService
+
+_OTHER_IMAGES_MAX = 20  # among which the origin of a volume without a record is searched
+
+log = logging.getLogger(__name__)
+
+
+class KeptVolumes:
+    """In all methods, `point` is an anonymous volume of `container`."""
+
+    def __init__(self, containers: ContainerTable, images: Images, volumes: VolumeService) -> None:
+        self._containers = containers
+        self._images = images
+        self._volumes = volumes
+        self._checked: dict[str, set[int]] = {}  # by volume, for `ImageFiles.is_written`
+        self._starting: set[tuple[str, str]] = set()  # container id and volume, from `prepare` on
+
+    async def is_written(self, container: Container, point: MountPoint) -> bool:
+        """Say whether a task has written to the volume. Unknown counts as written."""
+        if not self._is_plain(point):
+            return True
+        self._checked = {name: c for name, c in self._checked.items() if self._volumes.has(name)}
+        try:
+            async with self._open(point) as files:
+                return await self._is_written(files, container, point)
+        except ShoalError as error:
+            log.debug("volume %s counts as written: %s", point.name, error)
+            return True
+
+    async def prepare(
+        self, container: Container, point: MountPoint, *, follows_image: bool
+    ) -> None:
+        """Get the volume ready for the start of `container`. Raises ShoalError."""
+        if not self._is_plain(point):
+            return
+        self._starting.discard((container.id, point.name))  # if its last attempt has failed
+        targets = _targets_within([container], point.name)
+        async with self._open(point) as files:
+            self._starting.add((container.id, point.name))
+            await run_in_thread_shielded(files.note_following, follows_image)
+            if follows_image:
+                files = await self._spare_running(files, container, point)
+            await self._update(files, container, point)
+            await run_in_thread_shielded(files.note_mount_points, targets)
+
+    async def after_end(
+        self, container: Container, point: MountPoint, running: Container | None
+    ) -> None:
+        """Leave the volume to `running`, which has it at the same path. Raises ShoalError."""
+        self._starting.discard((container.id, point.name))
+        if not self._is_plain(point):
+            return
+        async with self._open(point) as files:
+            if running is not None and self._active_users(point)[-1:] == [running]:
+                await self._update(files, running, point)
+
+    async def hides_image(self, container: Container, point: MountPoint) -> bool:
+        """Say whether a file of the image is missing or different there. Raises ShoalError."""
+        async with self._open(point) as files:
+            image = self._image_path(container.image_id, point)
+            return await run_in_thread_shielded(files.hides_files_of, image)
+
+    async def set_aside(self, container: Container, point: MountPoint) -> str:
+        """Move the volume's files into a new volume, and return its name. Raises ShoalError.
+
+        `container`, which has not started yet, then finds only the files of its image.
+        """
+        async with self._open(point):
+            for user in self._users(point):
+                if user.has_process:
+                    raise Conflict(f"container {user.name} runs with volume {point.name}")
+            name = await self._create_aside(point)
+            image = self._image_path(container.image_id, point)
+            paths = self._volumes.path(point.name), self._volumes.path(name)
+            targets = _targets_within([container], point.name)
+            await run_in_thread_shielded(_set_aside, *paths, image, targets)
+        return name
+
+    async def _create_aside(self, point: MountPoint) -> str:
+        endings = itertools.chain([""], (f"-{number}" for number in itertools.count(2)))
+        names = (f"{point.name}.set-aside{ending}" for ending in endings)
+        name = next(name for name in names if not self._volumes.has(name))
+        volume = self._volumes.get_record(point.name)
+        labels = dict(volume.labels if volume else {})
+        labels.pop(ANONYMOUS, None)
+        await self._volumes.create(name, driver=LOCAL, labels=labels)
+        await self._volumes.protect_from_prune(name)
+        return name
+
+    @contextlib.asynccontextmanager
+    async def _open(self, point: MountPoint) -> AsyncIterator[ImageFiles]:
+        async with self._volumes.lock(point.name):
+            try:
+                await self._join(point)
+                yield await run_in_thread_shielded(ImageFiles, self._volumes.path(point.name))
+            except OSError as error:
+                reason = describe_error(error)
+                raise ShoalError(f"cannot prepare volume {point.name}: {reason}") from error
+
+    async def _join(self, point: MountPoint) -> None:
+        split = SplitVolume(self._volumes.path(point.name))
+        users = self._active_users(point)
+        mounted = _targets_within(users, point.name)
+        if not await run_in_thread_shielded(split.join, {user.id for user in users}, mounted):
+            name = await self._create_aside(point)
+            await run_in_thread_shielded(split.give_away, self._volumes.path(name))
+            log.warning("two tasks wrote the same file; those of the ended one are in %s", name)
+
+    async def _is_written(self, files: ImageFiles, container: Container, point: MountPoint) -> bool:
+        await self._find_origin(files, container, point)
+        targets = _targets_within(self._users(point), point.name)
+        checked = self._checked.setdefault(point.name, set())
+        split = SplitVolume(self._volumes.path(point.name))
+        return await run_in_thread_shielded(
+            lambda: files.is_written(targets, checked) or split.has_other_writes(targets, checked)
+        )
+
+    async def _spare_running(
+        self, files: ImageFiles, container: Container, point: MountPoint
+    ) -> ImageFiles:
+        """Split a volume without data, if `container` needs other files than the running ones."""
+        running = [user for user in self._active_users(point) if user is not container]
+        if not running or await self._is_written(files, container, point):
+            return files
+        image = self._image_path(container.image_id, point)
+        mounted = _targets_within(running, point.name)
+        has_other_mounts = mounted != _targets_within([container], point.name)
+        if not (has_other_mounts or await run_in_thread_shielded(files.is_outdated, image)):
+            return files
+        data = self._volumes.path(point.name)
+        self._checked.pop(point.name, None)
+        # This also records the mount points of a volume from before 0.8.0.
+        earlier = _targets_within(self._users(point), point.name)
+        await run_in_thread_shielded(files.drop_mount_points, earlier, mounted)
+        await run_in_thread_shielded(SplitVolume(data).split, image, [user.id for user in running])
+        return await run_in_thread_shielded(ImageFiles, data)
+
+    async def _update(self, files: ImageFiles, container: Container, point: MountPoint) -> None:
+        users = self._users(point)
+        earlier = _targets_within((user for user in users if user.has_run), point.name)
+        mounted = _targets_within((user for user in users if user.has_process), point.name)
+        if files.record.follows_image:
+            await self._find_origin(files, container, point)
+        await run_in_thread_shielded(files.drop_mount_points, earlier, mounted)
+        if files.record.follows_image:
+            image = self._image_path(container.image_id, point)
+            if files.record.image != image.image_id:
+                self._checked.pop(point.name, None)
+            await run_in_thread_shielded(files.follow, image, mounted)
+
+    async def _find_origin(
+        self, files: ImageFiles, container: Container, point: MountPoint
+    ) -> None:
+        if files.record.image:
+            return
+        used = dict.fromkeys(
+            user.image_id
+            for user in (*self._users(point), container)
+            if any(mount.destination == point.destination for mount in user.record.mounts)
+        )
+        others = [
+            image.id
+            for image in self._images.list()
+            if image.id not in used and point.destination in map(clean, image.config.volumes or ())
+        ]
+        paths = partial(self._image_paths, point=point)
+        await run_in_thread_shielded(
+            files.find_origin, paths(used), paths(others[:_OTHER_IMAGES_MAX])
+        )
+
+    def _image_paths(self, image_ids: Iterable[str], point: MountPoint) -> list[ImagePath]:
+        paths = []
+        for image_id in image_ids:
+            with contextlib.suppress(NotFound):
+                paths.append(self._image_path(image_id, point))
+        return paths
+
+    def _image_path(self, image_id: str, point: MountPoint) -> ImagePath:
+        return ImagePath(image_id, self._images.lower_dirs(image_id), point.destination)
+
+    def _is_plain(self, point: MountPoint) -> bool:
+        volume = self._volumes.get_record(point.name)
+        return volume is not None and volume.is_plain_directory and not point.subpath
+
+    def _active_users(self, point: MountPoint) -> list[Container]:
+        """Return the containers that run with the volume or are about to, the oldest first."""
+        return [
+            user
+            for user in self._users(point)
+            if user.has_process or (not user.has_run and (user.id, point.name) in self._starting)
+        ]
+
+    def _users(self, point: MountPoint) -> list[Container]:
+        """Return the containers that have the volume, the oldest first."""
+        users = [c for c in self._containers if point.name in mounted_volume_names(c.record.mounts)]
+        return sorted(users, key=lambda user: user.record.created_at)
+
+
+def _targets_within(containers: Iterable[Container], volume: str) -> set[str]:
+    """Return the paths in `volume` at which the containers have other mounts."""
+    return {
+        target.removeprefix(f"{point.destination}/")
+        for container in containers
+        for point in container.record.mounts
+        if point.name == volume and not point.subpath
+        for target in mount_targets(container.record)
+        if target.startswith(f"{point.destination}/")
+    }
+
+
+def _set_aside(data: Path, aside: Path, image: ImagePath, targets: set[str]) -> None:
+    """Fill the empty `aside` from the image, and exchange the two.
+
+    Neither has a record during the exchange, so after a crash none describes the wrong files.
+    """
+    copy_up(image.layers, image.path, aside)
+    atomic_files.sync_file_system(aside)
+    data.with_name(project_file_record.FILE_NAME).unlink(missing_ok=True)
+    atomic_files.sync_directory(data.parent)
+    sc.exchange_paths(str(data), str(aside))
+    atomic_files.sync_directory(data.parent)
+    atomic_files.sync_directory(aside.parent)
+    files = ImageFiles(data)
+    files.note_copy(image)
+    files.note_mount_points(targets)

@@ -1,0 +1,118 @@
+"""Compares and copies an image's files in a volume. Its functions block: call them in a thread."""
+
+import contextlib
+import os
+import posixpath
+import shutil
+import stat
+from collections.abc import Iterable
+from pathlib import Path
+
+from worker.volumes.image_files import image_tree
+from worker.volumes.image_files.image_tree import ImageTree
+from worker.volumes.populate_from_image import copy_extended_attributes
+from worker.volumes.project_files import project_file_rules as rules
+from worker.volumes.project_files.project_file_access import TEMPORARY, VolumeAccess
+from worker.volumes.single_path_restore import JOURNALS
+
+_WRITTEN = "written"  # the digest of a file that cannot be an image's
+
+
+class ImageFileAccess(VolumeAccess):
+    """The paths of a volume, with digests like those of `ImageTree`."""
+
+    def __init__(self, top: Path) -> None:
+        super().__init__(top, (0, 0))
+        self._sizes: dict[str, set[str]] = {}
+
+    def digest_among(self, path: str, versions: Iterable[str]) -> str:
+        """Return the digest of `path`. A file is only read if one of `versions` has its size."""
+        self._sizes[path] = {version.partition(":")[0] for version in versions}
+        return self.digest(path)
+
+    def _file_digest(self, parent: int, path: str, fd: int) -> str:
+        if str(os.fstat(fd).st_size) not in self._sizes.get(path, ()):
+            return _WRITTEN
+        # SQLite's file stays as it was while its new rows are in the journal.
+        name = posixpath.basename(path)
+        for ending in JOURNALS:
+            with contextlib.suppress(OSError):
+                if os.lstat(name + ending, dir_fd=parent).st_size:
+                    return _WRITTEN
+        return image_tree.file_digest(fd)
+
+    def info(self, path: str) -> os.stat_result | None:
+        with self._open_parent(path) as parent, contextlib.suppress(FileNotFoundError):
+            if parent is not None:
+                return os.lstat(posixpath.basename(path) or ".", dir_fd=parent)
+        return None
+
+    def delete_if_empty(self, path: str) -> None:
+        present = self.digest_among(path, ["0"])
+        if present == rules.DIRECTORY or present.startswith("0:"):
+            self.delete(path, present)
+
+    def add_directory(self, path: str, version: str) -> bool:
+        """Create a directory. Return False if its parent is missing, or the path is taken."""
+        with self._open_parent(path) as parent:
+            if parent is None:
+                return False
+            try:
+                os.mkdir(posixpath.basename(path), 0o700, dir_fd=parent)
+            except FileExistsError:
+                return False
+        self._unsynced.add(posixpath.dirname(path))
+        self.merge_attributes(path, "", version)
+        return True
+
+    def merge_attributes(self, path: str, settled: str, wanted: str) -> None:
+        """Set the mode and the owner of version `wanted`, unless a task has set its own."""
+        is_directory = rules.digest_of(wanted) == rules.DIRECTORY
+        with self.open(path, stat.S_IFDIR if is_directory else stat.S_IFREG) as fd:
+            if fd is not None:
+                _set_attributes(fd, os.fstat(fd), settled, wanted)
+                os.fsync(fd)
+
+    def link_from(self, other: "ImageFileAccess", path: str, expected: str) -> bool:
+        """Put the file of `other` in place of what has the digest `expected`."""
+
+        def make_link(parent: int) -> None:
+            name = posixpath.basename(path)
+            os.link(name, TEMPORARY, src_dir_fd=source, dst_dir_fd=parent, follow_symlinks=False)
+
+        with other._open_parent(path) as source:
+            return source is not None and self._put(path, expected, make_link)
+
+    def copy(self, tree: ImageTree, path: str, expected: str, settled: str, wanted: str) -> bool:
+        """Put the image's file or link in place of what has the digest `expected`."""
+        source = tree.stats[path]
+
+        def make_link(parent: int) -> None:
+            os.symlink(tree.link_target(path), TEMPORARY, dir_fd=parent)
+            os.chown(TEMPORARY, source.st_uid, source.st_gid, dir_fd=parent, follow_symlinks=False)
+
+        def make_file(parent: int) -> None:
+            fd = os.open(TEMPORARY, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=parent)
+            with open(fd, "wb") as new, tree.open(path) as original:
+                with open(original, "rb", closefd=False) as old:
+                    shutil.copyfileobj(old, new)
+                new.flush()
+                _set_attributes(fd, self.info(path), settled, wanted)
+                copy_extended_attributes(original, fd)
+                os.utime(fd, ns=(source.st_atime_ns, source.st_mtime_ns))
+                os.fsync(fd)
+
+        return self._put(path, expected, make_link if stat.S_ISLNK(source.st_mode) else make_file)
+
+
+def _set_attributes(fd: int, present: os.stat_result | None, settled: str, wanted: str) -> None:
+    _, mode, owner = wanted.split()
+    if present is not None and settled:
+        present_mode, present_owner = image_tree.attributes(present)
+        if present_mode not in settled.split():
+            mode = present_mode
+        if present_owner not in settled.split():  # entry points give the files to their user
+            owner = present_owner
+    uid, gid = owner.split(":")
+    os.fchown(fd, int(uid), int(gid))
+    os.fchmod(fd, int(mode, 8))

@@ -1,0 +1,345 @@
+"""Lets an image's files in a volume follow the image. Its methods block: call them in a thread.
+
+Only the paths of images are looked at, so uploads cost no time. Each change is noted in the record
+before it is made, so after a crash the next call finds out what has happened.
+"""
+
+import logging
+import os
+import re
+import stat
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from worker.volumes.image_files.image_file_access import ImageFileAccess
+from worker.volumes.image_files.image_tree import (
+    NEW_VOLUME,
+    ImagePath,
+    ImageTree,
+    attributes,
+    open_tree,
+)
+from worker.volumes.project_files import project_file_record
+from worker.volumes.project_files import project_file_rules as rules
+from worker.volumes.project_files.project_file_record import REMOVAL, Entry, Record
+from worker.volumes.project_files.project_file_rules import Action
+
+_DELETED_MAX = 2000  # entries of paths that the volume no longer has
+
+log = logging.getLogger(__name__)
+
+
+class ImageFiles:
+    """The volume whose files are in `data`. Hold its lock. All methods raise OSError."""
+
+    def __init__(self, data: Path) -> None:
+        self._volume = ImageFileAccess(data)
+        self._record_path = data.with_name(project_file_record.FILE_NAME)
+        self.record = project_file_record.read(self._record_path)
+
+    def _note(self, record: Record) -> None:
+        """Store what can be found out again, so that a task also starts on a full disk."""
+        if record == self.record:
+            return
+        self.record = record
+        try:
+            project_file_record.write(self._record_path, record)
+        except OSError as error:
+            log.warning("cannot write %s: %s", self._record_path, error)
+
+    def note_copy(self, image: ImagePath, earlier: Record | None = None) -> None:
+        """Note that the empty volume has got the files of `image`. It continues `earlier`."""
+        earlier = earlier or self.record
+        entries = {path: Entry(digests=entry.digests) for path, entry in earlier.entries.items()}
+        with open_tree(image) as tree:
+            for path, version in tree.versions().items():
+                entries[path] = rules.after_write(entries.get(path, Entry()), version)
+        entries = _with_few_deleted(entries)
+        self._note(replace(earlier, entries=entries, image=image.image_id, mount_points=()))
+
+    def note_following(self, follows_image: bool) -> None:
+        self._note(replace(self.record, follows_image=follows_image))
+
+    def find_origin(self, used: Sequence[ImagePath], others: Sequence[ImagePath]) -> None:
+        """Make the record of a volume that has none from the image that it resembles most.
+
+        Containers have had the volume with the images `used`. A file of the `others` also has to
+        have the same time to count. A file that is in none of them counts as written.
+        """
+        best = _as_written({"": NEW_VOLUME})
+        best_score = None
+        for image in (*used, *others):
+            if not any(self._writes(best, self.record.mount_points or (), set())):
+                break
+            try:
+                with open_tree(image) as tree:
+                    equal, missing = self._compare(tree, needs_time=image not in used)
+                    score = len(equal), -missing
+                    if (equal or image in used) and (best_score is None or score > best_score):
+                        best_score = score
+                        best = _as_written(tree.versions())
+            except FileNotFoundError:
+                continue  # the image has just been removed
+        self._note(replace(self.record, entries=best, image=rules.UNKNOWN))
+
+    def _compare(self, tree: ImageTree, *, needs_time: bool) -> tuple[set[str], int]:
+        """Return the files of `tree` that the volume has, and the number of paths that it lacks."""
+        equal = set()
+        missing = 0
+        for path, original in tree.stats.items():
+            present = self._volume.info(path)
+            if present is None:
+                missing += 1
+                continue
+            if stat.S_ISDIR(original.st_mode) or present.st_size != original.st_size:
+                continue
+            if needs_time and int(present.st_mtime) != int(original.st_mtime):
+                continue
+            digest = tree.digest(path)
+            if self._volume.digest_among(path, [digest]) == digest:
+                equal.add(path)
+        return equal, missing
+
+    def is_written(self, targets: Iterable[str], checked: set[int]) -> bool:
+        """Say whether a task has added, changed or deleted a path. Mounts are at `targets`.
+
+        `checked` remembers the files that were found unchanged, so that each is read only once.
+        """
+        mount_points = self.record.mount_points
+        if mount_points is None:
+            mount_points = _with_parents(targets)
+        return any(self._writes(self.record.entries, mount_points, checked))
+
+    def _writes(
+        self, entries: Mapping[str, Entry], mount_points: Collection[str], checked: set[int]
+    ) -> Iterator[str]:
+        """Yield the paths that a task has added or changed, and then those that it has deleted."""
+        unseen = {
+            path for path, entry in entries.items() if entry.settled and not entry.is_released
+        }
+        unseen.discard("")
+        directories = [""]
+        while directories:
+            directory = directories.pop()
+            with self._volume.open(directory, stat.S_IFDIR) as fd:
+                if fd is None:
+                    yield directory
+                    continue
+                with os.scandir(fd) as children:
+                    for child in children:
+                        path = rules.join(directory, child.name)
+                        info = child.stat(follow_symlinks=False)
+                        is_directory = stat.S_ISDIR(info.st_mode)
+                        is_shoals = path in mount_points and (is_directory or not info.st_size)
+                        if not (is_shoals or self._is_unchanged(path, info, entries, checked)):
+                            yield path
+                        unseen.discard(path)
+                        if is_directory:
+                            directories.append(path)
+        yield from sorted(unseen, reverse=True)
+
+    def _is_unchanged(
+        self, path: str, info: os.stat_result, entries: Mapping[str, Entry], checked: set[int]
+    ) -> bool:
+        if (entry := entries.get(path)) is None:
+            return False
+        stamp = hash((path, entry.settled, info.st_ino, info.st_ctime_ns, info.st_mtime_ns))
+        if stamp not in checked:
+            if not rules.is_as_written(entry, self._volume.digest_among(path, [entry.settled])):
+                return False
+            checked.add(stamp)
+        return True
+
+    def take_writes(self, other: "ImageFiles", mounted: Collection[str]) -> bool:
+        """Repeat here what tasks have written to `other`. Return False if some of it is left out.
+
+        That is so where tasks have written here, too, or have something `mounted`.
+        """
+        paths = list(other._writes(other.record.entries, other.record.mount_points or (), set()))
+        expected = {}
+        conflicts = set()
+        for path in paths:
+            ours = self._volume.info(path)
+            theirs = other._volume.info(path)
+            self._volume.clean_up_beside(path)
+            if ours and theirs:
+                are_directories = stat.S_ISDIR(ours.st_mode) and stat.S_ISDIR(theirs.st_mode)
+                if are_directories or os.path.samestat(ours, theirs):
+                    continue
+            entry = self.record.entries.get(path, Entry())
+            present = self._volume.digest_among(path, [entry.settled])
+            if path not in mounted and (not ours or rules.is_as_written(entry, present)):
+                expected[path] = present
+            elif theirs:
+                conflicts.add(_database_of(path))
+        for path, present in expected.items():
+            if _database_of(path) not in conflicts and not self._take(other._volume, path, present):
+                conflicts.add(_database_of(path))
+        self._volume.sync_changes()
+        return not conflicts
+
+    def _take(self, other: ImageFileAccess, path: str, present: str) -> bool:
+        info = other.info(path)
+        if info is None:
+            self._volume.delete(path, present)
+            return True
+        for directory in (*rules.parents(path), path):
+            if (original := other.info(directory)) and stat.S_ISDIR(original.st_mode):
+                version = " ".join((rules.DIRECTORY, *attributes(original)))
+                self._volume.add_directory(directory, version)
+        if stat.S_ISDIR(info.st_mode):
+            return self._volume.digest(path) == rules.DIRECTORY
+        return present != rules.DIRECTORY and self._volume.link_from(other, path, present)
+
+    def drop_mount_points(self, earlier: Collection[str], mounted: Collection[str]) -> None:
+        """Delete the mount points that Shoal has created, unless they are `mounted` or filled.
+
+        Before 0.8.0 they were not recorded. Then the targets of `earlier` mounts count.
+        """
+        points = self.record.mount_points
+        if points is None:
+            if not earlier:
+                return
+            points = tuple(filter(self._may_be_mount_point, _with_parents(earlier)))
+        for path in sorted(set(points).difference(mounted), reverse=True):
+            self._volume.delete_if_empty(path)
+        self._volume.sync_changes()
+        left = set(points).intersection(_with_parents(mounted))
+        self._note(replace(self.record, mount_points=tuple(sorted(left))))
+
+    def _may_be_mount_point(self, path: str) -> bool:
+        if self.record.entries.get(path, Entry()).settled:
+            return False
+        # A database may need an empty directory that it has created itself.
+        return self.record.follows_image or self._volume.digest(path) != rules.DIRECTORY
+
+    def note_mount_points(self, targets: Collection[str]) -> None:
+        """Note the paths that the start of a container with mounts at `targets` will create."""
+        if targets:
+            points = {path for path in _with_parents(targets) if not self._volume.info(path)}
+            points.update(self.record.mount_points or ())
+            self._note(replace(self.record, mount_points=tuple(sorted(points))))
+
+    def follow(self, image: ImagePath, mounted: Collection[str] = ()) -> None:
+        """Make the paths that no task has changed like those of `image`.
+
+        Running containers have mounts at `mounted`, which they would lose with these paths.
+        """
+        is_restored = any(entry.is_restored for entry in self.record.entries.values())
+        if self.record.image == image.image_id and not is_restored:
+            return
+        entries = {path: self._recover(path, entry) for path, entry in self.record.entries.items()}
+        settled = {path for path, entry in entries.items() if entry.settled}
+        with open_tree(image) as tree:
+            wanted = tree.versions()
+            paths = sorted(settled - wanted.keys(), reverse=True)
+            paths += [path for path in wanted if entries.get(path, Entry()).settled != wanted[path]]
+            free = [path for path in paths if path not in mounted]
+            self._merge(tree, wanted, entries, free)
+        self._volume.sync_changes()
+        entries = _with_few_deleted(entries)
+        image_id = image.image_id if free == paths else rules.UNKNOWN
+        self._note(replace(self.record, entries=entries, image=image_id))
+
+    def is_outdated(self, image: ImagePath) -> bool:
+        """Say whether `image` has other files than the image that the volume has followed."""
+        if self.record.image == image.image_id:
+            return False
+        settled = {path: e.settled for path, e in self.record.entries.items() if e.settled}
+        with open_tree(image) as tree:
+            return tree.versions() != settled
+
+    def hides_files_of(self, image: ImagePath) -> bool:
+        """Say whether the volume lacks a file of `image`, or has another in its place."""
+        with open_tree(image) as tree:
+            equal, _ = self._compare(tree, needs_time=False)
+            return len(equal) < sum(not stat.S_ISDIR(info.st_mode) for info in tree.stats.values())
+
+    def _recover(self, path: str, entry: Entry) -> Entry:
+        """Return the entry of a path after a crash or a restore."""
+        if not (entry.pending or entry.is_restored):
+            return entry
+        present = self._volume.digest_among(path, (entry.pending, *entry.digests))
+        if entry.is_restored:
+            if present == rules.MISSING:  # the backup may be older than the file
+                return Entry(digests=entry.digests)
+            if present in entry.digests and present != rules.digest_of(entry.settled):
+                return Entry(settled=present, digests=entry.digests)
+            return replace(entry, is_restored=False)
+        self._volume.clean_up_beside(path)
+        if present == rules.digest_of(entry.pending) == rules.digest_of(entry.settled):
+            self._volume.merge_attributes(path, entry.settled, entry.pending)
+        elif present == rules.digest_of(entry.pending) == rules.DIRECTORY:
+            self._volume.merge_attributes(path, "", entry.pending)
+        return rules.after_crash(entry, present)
+
+    def _merge(
+        self, tree: ImageTree, wanted: dict[str, str], entries: dict[str, Entry], paths: list[str]
+    ) -> None:
+        """Bring `paths` up to date, in the volume and in `entries`."""
+        changes = []
+        pending = {}
+        for path in paths:
+            entry = entries.setdefault(path, Entry())
+            version = wanted.get(path, REMOVAL)
+            present = self._volume.digest_among(path, (entry.settled, version))
+            if _is_due(entry, present, version):
+                changes.append((path, present, version))
+                pending[path] = replace(entry, pending=version)
+            elif version == REMOVAL and present == rules.MISSING:
+                entries[path] = Entry(settled=entry.settled, is_released=True)
+        if pending:
+            self.record = replace(self.record, entries=entries | pending, image=rules.UNKNOWN)
+            project_file_record.write(self._record_path, self.record)
+        for path, present, version in changes:
+            entries[path] = self._change(tree, path, entries[path], present, version)
+
+    def _change(self, tree: ImageTree, path: str, entry: Entry, present: str, wanted: str) -> Entry:
+        """Change one path, unless a running task has done so meanwhile. Return its new entry."""
+        digest = rules.digest_of(wanted)
+        if present == digest:
+            self._volume.merge_attributes(path, entry.settled, wanted)
+            return rules.after_write(entry, wanted)
+        if present != rules.MISSING and (wanted == REMOVAL or rules.DIRECTORY in (present, digest)):
+            if not self._volume.delete(path, present):
+                return entry
+            entry = Entry(digests=entry.digests)  # a restore may bring it back
+            present = rules.MISSING
+        if wanted == REMOVAL:
+            return entry
+        if digest == rules.DIRECTORY:
+            is_done = self._volume.add_directory(path, wanted)
+        else:
+            is_done = self._volume.copy(tree, path, present, entry.settled, wanted)
+        return rules.after_write(entry, wanted) if is_done else entry
+
+
+def _is_due(entry: Entry, present: str, wanted: str) -> bool:
+    """Say whether a path has to change. In a conflict, what the task has written stays."""
+    if wanted == REMOVAL:
+        return rules.decide_removal(entry, present, "volume") is Action.DELETE
+    action = rules.decide_update(entry, present, wanted, "volume")
+    if action is Action.SET_ATTRIBUTES:
+        return rules.is_as_written(entry, present)
+    return action is Action.WRITE
+
+
+def _with_few_deleted(entries: dict[str, Entry]) -> dict[str, Entry]:
+    deleted = [path for path, entry in entries.items() if not entry.settled]
+    forgotten = set(deleted[:-_DELETED_MAX])
+    return {path: entry for path, entry in entries.items() if path not in forgotten}
+
+
+def _database_of(path: str) -> str:
+    """Return the file to which `path` belongs. Beside another one, a journal would corrupt it."""
+    return re.sub(r"-(wal|shm|journal)$", "", path)
+
+
+def _as_written(versions: Mapping[str, str]) -> dict[str, Entry]:
+    return {path: rules.after_write(Entry(), version) for path, version in versions.items()}
+
+
+def _with_parents(paths: Iterable[str]) -> tuple[str, ...]:
+    return tuple(sorted({part for path in paths for part in (*rules.parents(path), path)}))
