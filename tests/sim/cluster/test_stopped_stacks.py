@@ -189,6 +189,7 @@ async def test_a_large_service_stops_in_the_middle_of_an_update():
     async with simulated_cluster() as cluster:
         await deploy(cluster, "shop", {"web": {"image": "web:1", "scale": LARGE}})
         await cluster.shoal("service update --detach --image web:2 shop_web")
+        await cluster.until(lambda: services(cluster)["shop_web"].update_status)
         await cluster.shoal("stack stop shop")
         assert not running(cluster)
         assert services(cluster)["shop_web"].update_status.state == "completed"
