@@ -156,7 +156,7 @@ class DeploymentRequest(DeploymentOptions, frozen=True, kw_only=True):
     rollback_on_failure: bool = False
     no_compare: bool = False
     notes: tuple[str, ...] = ()
-    renew_anon_volumes: bool = False
+    renew_anon_volumes: tuple[str, ...] = ()  # full names of the services that get new ones
     overwrite_env: bool = False  # the variables replace the stored ones, whoever has stored them
     only_variables: bool = False  # from `stack env`, and so no new release
     start: bool = False  # the services of `stack` start, if they are stopped

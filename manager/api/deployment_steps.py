@@ -43,7 +43,7 @@ def plan_steps(
     *,
     runs: bool,
     start: bool = False,
-    renews_volumes: bool = False,
+    renews_volumes: Collection[str] = (),
     only_variables: bool = False,
 ) -> list[DeploymentStep]:
     """Return a step for each service in `asked`. All of them are held.
@@ -59,7 +59,8 @@ def plan_steps(
     renewed = {
         spec.name: volumes
         for spec in specs
-        if renews_volumes and (volumes := volume_renewal.renewable_volumes(old.get(spec.name)))
+        if spec.name in renews_volumes
+        if (volumes := volume_renewal.renewable_volumes(old.get(spec.name)))
     }
     changed |= renewed.keys()
     started = {name for name, service in old.items() if _has_started(view, service)}

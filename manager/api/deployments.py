@@ -340,8 +340,8 @@ class Deployments:
             found = (text for service in services for text in warn(view, service))
             texts = [*found, *replica_counts.warnings(contents.unpack(deployment))]
             texts += protection_warnings.warnings(before, view, services)
-            renews = isinstance(request, DeploymentRequest) and request.renew_anon_volumes
-            texts += volume_renewal.warnings(before, spec.name, services, renews=renews)
+            if isinstance(request, DeploymentRequest):
+                texts += volume_renewal.warnings(before, request, services)
             if not deployment.rollback_to:
                 texts += data_losses.warnings(before, spec)
             if deployment.state != RUNNING:  # a running one reports these at its end

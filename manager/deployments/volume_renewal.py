@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from msgspec.structs import replace
 
 from common.ids import IdGenerator
-from common.model.deployment import Deployment, DeploymentStep
+from common.model.deployment import Deployment, DeploymentRequest, DeploymentStep
 from common.model.service import AnonymousVolume, Service
 from common.volumes import anonymous_volumes
 from manager.queries.ephemeral_data import spec_image
@@ -52,17 +52,17 @@ def _names_before_failures(view: View, rollback: Deployment, service: Service) -
     return names
 
 
-def warnings(before: View, stack: str, services: Iterable[Service], *, renews: bool) -> list[str]:
+def warnings(before: View, request: DeploymentRequest, services: Iterable[Service]) -> list[str]:
     """Say what becomes of the anonymous volumes of `services`, which have their new specs."""
     texts: list[str] = []
     for service in services:
         old = before.get(Service, service.id)
         if old is None or not old.anonymous_volumes:
             continue
-        if renews:
+        if service.spec.name in request.renew_anon_volumes:
             texts += _renewal_texts(old)
         elif spec_image(old.spec.task_template) != spec_image(service.spec.task_template):
-            texts += _new_image_texts(old, service, stack)
+            texts += _new_image_texts(old, service, request.stack.name)
     return texts
 
 

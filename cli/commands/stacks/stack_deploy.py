@@ -151,7 +151,6 @@ def deploy(
     from cli.commands.stacks.stack_project import ProjectOptions, load_stack
     from cli.deploy import consent, kept_variables, preflight, promotion
     from common.model.stack import NEVER
-    from common.release_versions import is_older
 
     waiting = WaitOptions(**{field: options.pop(field) for field in WaitOptions._fields})
     if output != "text":
@@ -171,12 +170,7 @@ def deploy(
         if expires is not None:
             loaded.request["Expires"] = _checked_lifetime(expires, deployed.release)
         if renew_anon_volumes:
-            if not deployed.release or is_older(deployed.release, "0.8.0"):
-                raise CliError(
-                    "--renew-anon-volumes needs release 0.8.0 on all managers; to upgrade them, "
-                    "run: shoal node upgrade"
-                )
-            loaded.request["RenewAnonVolumes"] = True
+            loaded.request["RenewAnonVolumes"] = _services_to_renew(loaded, options["services"])
         losses = preflight.check(client, loaded.request, may_wait=waiting.detach)
         accepted = consent.confirm(
             [*losses, *loaded.losses],
@@ -217,6 +211,22 @@ def deploy(
         )
     style = "json" if output == "text" else output
     follow_deployment(client, spec["Name"], started, waiting, style, may_be_brief=True)
+
+
+def _services_to_renew(loaded: "LoadedStack", named: tuple[str, ...]) -> list[str]:
+    """Return the full names of the `named` services, without their dependencies, or of all."""
+    from common.release_versions import is_older
+
+    release = loaded.checkout.deployed.release
+    if not release or is_older(release, "0.8.0"):
+        raise CliError(
+            "--renew-anon-volumes needs release 0.8.0 on all managers; to upgrade them, run: "
+            "shoal node upgrade"
+        )
+    spec = loaded.stack.spec
+    names = [service["Name"] for service in spec["Services"]]
+    chosen = {*named, *(f"{spec['Name']}_{name}" for name in named)}
+    return [name for name in names if name in chosen or not named]
 
 
 def _checked_lifetime(expires: str, release: str) -> str:
