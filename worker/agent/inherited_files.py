@@ -128,7 +128,7 @@ async def _follow_image(
     # Release 0.7.0 left a volume unused while the image had code there. Its code must not return.
     last = next((other for other in _earlier_containers(engine, task) if other.has_run), None)
     was_unused = last is not None and anonymous_volumes.is_renewed(_mount_at(last, point))
-    if was_unused and await volumes.hides_image(container, point):
+    if was_unused and not point.anonymous and await volumes.hides_image(container, point):
         name = await volumes.set_aside(container, point)
         log.warning("task %s: older files of %s are now in %s", task.name, point.destination, name)
 

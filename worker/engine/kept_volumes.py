@@ -9,23 +9,18 @@ import itertools
 import logging
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
-from pathlib import Path
 
 from common.asyncio_tasks import run_in_thread_shielded
-from common.disk import atomic_files
 from common.errors import Conflict, NotFound, ShoalError, describe_error
 from common.volumes.anonymous_volumes import clean
 from worker.engine.container_table import ContainerTable
 from worker.engine.filesystem.placeholders import mount_targets
 from worker.engine.model.container import Container, MountPoint, mounted_volume_names
 from worker.engine.model.protocols import Images
-from worker.runtime import syscalls as sc
 from worker.volumes.api_json import ANONYMOUS, LOCAL
 from worker.volumes.image_files.image_file_sync import ImageFiles
 from worker.volumes.image_files.image_tree import ImagePath
 from worker.volumes.image_files.split_volume import SplitVolume
-from worker.volumes.populate_from_image import copy_up
-from worker.volumes.project_files import project_file_record
 from worker.volumes.volume_service import VolumeService
 
 _OTHER_IMAGES_MAX = 20  # among which the origin of a volume without a record is searched
@@ -97,11 +92,12 @@ class KeptVolumes:
             for user in self._users(point):
                 if user.has_process:
                     raise Conflict(f"container {user.name} runs with volume {point.name}")
-            name = await self._create_aside(point)
+            split = SplitVolume(self._volumes.path(point.name))
             image = self._image_path(container.image_id, point)
-            paths = self._volumes.path(point.name), self._volumes.path(name)
-            targets = _targets_within([container], point.name)
-            await run_in_thread_shielded(_set_aside, *paths, image, targets)
+            await run_in_thread_shielded(split.split, image, ())
+            name = await self._create_aside(point)
+            await run_in_thread_shielded(split.give_away, self._volumes.path(name))
+        await self.prepare(container, point, follows_image=True)
         return name
 
     async def _create_aside(self, point: MountPoint) -> str:
@@ -234,20 +230,3 @@ def _targets_within(containers: Iterable[Container], volume: str) -> set[str]:
         for target in mount_targets(container.record)
         if target.startswith(f"{point.destination}/")
     }
-
-
-def _set_aside(data: Path, aside: Path, image: ImagePath, targets: set[str]) -> None:
-    """Fill the empty `aside` from the image, and exchange the two.
-
-    Neither has a record during the exchange, so after a crash none describes the wrong files.
-    """
-    copy_up(image.layers, image.path, aside)
-    atomic_files.sync_file_system(aside)
-    data.with_name(project_file_record.FILE_NAME).unlink(missing_ok=True)
-    atomic_files.sync_directory(data.parent)
-    sc.exchange_paths(str(data), str(aside))
-    atomic_files.sync_directory(data.parent)
-    atomic_files.sync_directory(aside.parent)
-    files = ImageFiles(data)
-    files.note_copy(image)
-    files.note_mount_points(targets)

@@ -12,7 +12,7 @@ from worker.volumes.image_files import image_tree
 from worker.volumes.image_files.image_tree import ImageTree
 from worker.volumes.populate_from_image import copy_extended_attributes
 from worker.volumes.project_files import project_file_rules as rules
-from worker.volumes.project_files.project_file_access import TEMPORARY, VolumeAccess
+from worker.volumes.project_files.project_file_access import NEW_MODE, TEMPORARY, VolumeAccess
 from worker.volumes.single_path_restore import JOURNALS
 
 _WRITTEN = "written"  # the digest of a file that cannot be an image's
@@ -58,12 +58,18 @@ class ImageFileAccess(VolumeAccess):
             if parent is None:
                 return False
             try:
-                os.mkdir(posixpath.basename(path), 0o700, dir_fd=parent)
+                os.mkdir(posixpath.basename(path), NEW_MODE, dir_fd=parent)
             except FileExistsError:
-                return False
+                if not self.is_unfinished(path):
+                    return False
         self._unsynced.add(posixpath.dirname(path))
         self.merge_attributes(path, "", version)
         return True
+
+    def is_unfinished(self, path: str) -> bool:
+        """Say whether a crash has left a new directory without its mode."""
+        info = self.info(path)
+        return info is not None and info.st_mode & ~stat.S_ISGID == stat.S_IFDIR | NEW_MODE
 
     def merge_attributes(self, path: str, settled: str, wanted: str) -> None:
         """Set the mode and the owner of version `wanted`, unless a task has set its own."""

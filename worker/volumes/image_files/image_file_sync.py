@@ -161,7 +161,7 @@ class ImageFiles:
         expected = {}
         conflicts = set()
         for path in paths:
-            ours = self._volume.info(path)
+            ours = None if self._volume.is_unfinished(path) else self._volume.info(path)
             theirs = other._volume.info(path)
             self._volume.clean_up_beside(path)
             if ours and theirs:

@@ -21,7 +21,7 @@ TEMPORARY = ".shoal-project.new"
 # Nobody knows which users will write: entrypoints drop root, and services share directories. Users
 # of the node cannot reach into volumes.
 OPEN_MODE = 0o777
-_NEW_MODE = 0o1700  # tells a directory from the application's until it has its mode
+NEW_MODE = 0o1700  # tells a directory from the application's until it has its mode
 _VOLUME_MODE = 0o755  # as the engine creates volumes
 
 
@@ -99,12 +99,12 @@ class VolumeAccess:
         """Create a directory, or complete a new one. Return False if something is in the way."""
         with self._open_parent(path) as parent, contextlib.suppress(FileExistsError):
             if parent is not None and path:
-                os.mkdir(posixpath.basename(path), _NEW_MODE, dir_fd=parent)
+                os.mkdir(posixpath.basename(path), NEW_MODE, dir_fd=parent)
                 self._unsynced.add(posixpath.dirname(path))
         with self.open(path, stat.S_IFDIR) as fd:
             if fd is None:
                 return False
-            if _has_mode(fd, _NEW_MODE if path else _VOLUME_MODE) and _is_empty(fd):
+            if _has_mode(fd, NEW_MODE if path else _VOLUME_MODE) and _is_empty(fd):
                 self._set_directory_attributes(fd, directory)
                 self._unsynced.add(path)
             return True

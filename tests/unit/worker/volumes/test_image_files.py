@@ -188,6 +188,7 @@ def test_the_writes_of_both_tasks_are_joined_also_after_a_crash(
             break
         assert volume.join({survivor}, ())
         assert read(data) == wanted, steps
+        assert (data / "old").stat().st_mode == (data / "uploads").stat().st_mode
     assert (read(data), volume.other.exists()) == (wanted, False)
 
 
