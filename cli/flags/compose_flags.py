@@ -6,7 +6,6 @@ from typing import Any
 import click
 
 from cli.flags.option_groups import F, combine_options
-from cli.output.format import SECOND_NS
 
 
 def ignored_flags(*names: str) -> Callable[[F], F]:
@@ -31,4 +30,4 @@ def apply_up_flags(options: dict[str, Any]) -> None:
     if options.pop("wait"):  # scripts write `up -d --wait`
         options["detach"] = False
     if (seconds := options.pop("wait_timeout")) is not None:
-        options["timeout"] = seconds * SECOND_NS
+        options["timeout"] = seconds * 10**9  # durations are in nanoseconds

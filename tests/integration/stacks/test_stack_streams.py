@@ -139,6 +139,8 @@ def test_daily_work_over_ssh_and_with_a_role(cluster: Cluster) -> None:
     shell.environment |= {"SHOAL_HOST": f"tcp://{via.ip}:2376", "DOCKER_TLS_VERIFY": "1"}
     shell.environment["DOCKER_CERT_PATH"] = f"{shell.home}/ci"
     shell.run("until shoal stack ls; do sleep 0.5; done")
+    shell.run("shoal stack kill -s HUP shop db")
+    wait_until(lambda: "received SIGHUP" in shell.run("shoal stack logs shop db"), "a reload", 30)
     copy_both_ways(shell, "by_tls")
     break_copies(shell)
     copy_to_mounted_files(shell)

@@ -37,7 +37,7 @@ def test_every_advised_command_exists_and_parses():
         '"`shoal builder prune --all` removes them"',
         '"see `service lss`"',
         'f"run: shoal service logs --tial 5 {name}"',
-        '"run: shoal stack history"',
+        '"run: shoal stack rollback"',
         '"run: shoal node update --availability asleep NODE"',
         '"run: shoal node ls all"',
         'command("volume", "sethome", name)',

@@ -184,7 +184,7 @@ def test_logs_leave_out_services_without_a_log(monkeypatch: pytest.MonkeyPatch) 
     silent, shown = service("run"), []
     silent["Spec"]["TaskTemplate"]["LogDriver"] = {"Name": "none"}
     monkeypatch.setattr(
-        "cli.commands.stacks.stack.show_logs", lambda *given: shown.append(given[1])
+        "cli.commands.stacks.stack.show_logs", lambda *given, **_: shown.append(given[1])
     )
     for named in ((), ("run",)):
         invoke(Cluster([service("web"), silent]), monkeypatch, "logs", "s", *named)
