@@ -143,8 +143,8 @@ def _unmet_behind_jobs(view: View, service: Service) -> Iterator[tuple[Dependenc
             other = _find(view, current.spec, dep.name)
             if other is None or other.id in seen:
                 continue
-            seen.add(other.id)
             if other.spec.mode.is_job:
+                seen.add(other.id)
                 queue.append(other)
             elif current is not service and not _is_met(view, other, dep):
                 if not _has_been_stopped(view, service):
@@ -324,7 +324,7 @@ def _combine(causes: list[Cause]) -> Cause:
     if not causes:
         return NO_CAUSE
     reason = min((cause.reason for cause in causes), key=_PRECEDENCE.index)
-    return Cause(reason, "waits for " + ", ".join(cause.text for cause in causes))
+    return Cause(reason, "waits for " + ", ".join(dict.fromkeys(cause.text for cause in causes)))
 
 
 def _is_met(view: View, service: Service, dep: Dependency) -> bool:

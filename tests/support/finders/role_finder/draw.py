@@ -79,7 +79,7 @@ OFTEN = {
     "POST /services/{id}/update": 25,
     "POST /shoal/stacks/{name}/deployments": 6,
     "POST /shoal/stacks/{name}/rollback": 5,
-    # Stopped services try nothing, so they should not stay so for long.
+    # A stopped service runs no probe, so starts are more frequent than stops.
     "POST /shoal/stacks/{name}/stop": 0.5,
     "POST /shoal/stacks/{name}/start": 4,
     "DELETE /services/{id}": 8,
