@@ -109,7 +109,7 @@ WRITTEN: dict[type[Struct], FieldPermissions] = {
     SentForms: FieldPermissions("sender forms"),
     StackInputs: FieldPermissions(
         "files project_files template directory shell scopes fixed limited_to untrusted options"
-        " build_digests build_variables untrusted_paths",
+        " build_digests build_variables untrusted_paths overruled",
         "approvals",
     ),
     EnvFile: FieldPermissions("path variables sources"),
@@ -122,7 +122,7 @@ WRITTEN: dict[type[Struct], FieldPermissions] = {
     ),
     DeploymentRequest: FieldPermissions(
         "message after request_id author stack prune rollback_on_failure notes accepted_losses"
-        " renew_anon_volumes overwrite_env expires start no_compare"
+        " renew_anon_volumes overwrite_env expires start no_compare only_variables"
     ),
     ServiceSelection: FieldPermissions("services"),
     RollbackRequest: FieldPermissions("message after request_id author to accepted_losses stack"),
