@@ -64,7 +64,7 @@ def read_checkout(
     deployed = as_before_removal(deployed)
     stored = deployed.inputs or deployed.leftover
     if deployed.removed is not None or deployed.leftover is not None:
-        stored = _inherited(stored, request.directory) if env_from is None else None
+        stored = _inherited(stored, request.directory)
         request = replace(request, is_leftover=True)
     if stored is not None and trust_env:
         stored = _trusted(stored)

@@ -52,7 +52,8 @@ def inputs_to_store(view: View, old: Stack | None, spec: StackSpec) -> StackInpu
             sent = replace(sent, limited_to=limits or (spec.name,))
     earlier = stored or removed_stacks.readable_leftover(view, spec.name)
     before = earlier_approvals.completed(view, spec.name, earlier or StackInputs())
-    old_values = approvals.item_values(before, old.spec.labels if old is not None else {})
+    labels = removed_stacks.last_labels(view, old) if old is not None else {}
+    old_values = approvals.item_values(before, labels)
     values = approvals.item_values(sent, spec.labels)
     changed = {item for item, value in values.items() if old_values.get(item) != value}
     marked = approvals.marked_items(sent)

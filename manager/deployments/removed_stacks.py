@@ -26,9 +26,8 @@ def retire(tx: Tx, stack: Stack) -> None:
     leftover = _leftover_after_removal(tx, stack)
     if leftover is None or name in stack_names(tx):
         forget_history(tx, name)
-    # The variables may be those of an earlier namesake, whose readers are others.
-    is_own = leftover is not None and _readers(tx, stack).issuperset(leftover.readers)
-    if leftover is not None and is_own and cluster_supports(tx, "removed_stacks"):
+    # What an earlier namesake has left has other readers, who must not get this history.
+    if leftover is not None and stack.leftover is None and cluster_supports(tx, "removed_stacks"):
         _suspend_history(tx, name, leftover.readers)
     for deployment in tx.find(Deployment, stack=name):
         tx.delete(Deployment, deployment.id)
@@ -67,6 +66,13 @@ def resume_history(tx: Tx, name: str) -> bool:
     for past in tx.find(Deployment, removed_stack=name):
         tx.put(replace(past, is_suspended=False))
     return True
+
+
+def last_labels(view: View, stack: Stack) -> dict[str, str]:
+    """Return the labels of `stack`; those at its removal, if its history has just been resumed."""
+    for last in history.list_deployments(view, stack.spec.name)[:1] if stack.is_removed else ():
+        return (contents.unpack(last).at_removal or stack.spec).labels
+    return stack.spec.labels
 
 
 def forget_history(tx: Tx, name: str) -> None:

@@ -377,7 +377,7 @@ def test_a_rename_in_two_deployments(team):
 
 
 @pytest.mark.parametrize("new", ["b", "./b"])
-def test_a_rename_outlasts_env_set_and_a_rollback_and_is_missed_after_a_removal(team, new):
+def test_a_rename_outlasts_env_set_a_rollback_and_a_removal(team, new):
     deploy(team, {"db": f"a:{PG}"})
     after = {"pg": f"{new}:{PG}"}
     deploy(team, after, f"--rename-volume=a={new}")
@@ -389,7 +389,7 @@ def test_a_rename_outlasts_env_set_and_a_rollback_and_is_missed_after_a_removal(
 
     team.run("stack rm s")
     team.update(lambda tx: [tx.delete(Service, service.id) for service in tx.all(Service)])
-    deploy(team, after, *advised(deploy(team, after, fails=True)))
+    deploy(team, after)
     assert places(team) == {"s_a"}
 
 

@@ -130,6 +130,21 @@ def test_a_new_holder_gets_nothing_from_before_the_removal(team):
     assert "not found" in team.run(f"config inspect {config}", fails=True)
 
 
+def test_passing_on_a_path_of_another_role_after_a_removal_approves_nothing(team):
+    compose = COMPOSE.replace("[data:/data]", "[data:/data, ./conf:/conf]")
+    files = {"compose.yaml": compose, "conf/app.ini": "plain"}
+    team.role, team.caller, team.stacks = "deploy", "ci", ["s", "production"]
+    team.enter("ci", files)
+    team.run("stack deploy s")
+    team.caller, team.stacks = "guest", ["s"]
+    team.run("stack deploy --path ./conf=copy s")
+    remove(team)
+    team.caller, team.stacks = "ci", ["s", "production"]
+    team.run("stack deploy s")
+    stack = team.call("GET", "/shoal/stacks/s", query={"inputs": True})
+    assert stack["Inputs"]["UntrustedPaths"] == ["./conf"]
+
+
 def test_a_cluster_that_still_works_as_the_last_release_keeps_only_the_variables(team):
     team.change(Stack, lambda stack: replace(stack, inputs=replace(stack.inputs, overruled={})))
     team.change(Cluster, lambda cluster: replace(cluster, release="0.7.0"))
@@ -247,7 +262,7 @@ def test_a_namesake_without_a_compose_file_is_no_removed_stack(team):
     stack = {"Name": "s", "Labels": {"team": "a"}, "Services": [web]}
     team.call("POST", "/shoal/stacks/s/deployments", {"Stack": stack})
     delete_objects(team)
-    assert not team.store.view().find(Deployment, stack="s")
+    assert not team.store.view().find(Deployment)
     assert team.run("stack env get s HOOK") == "only-copy\n"
     team.call("POST", "/shoal/stacks/s/deployments", {"Stack": stack})
     team.change(VolumeRecord, lambda record: replace(record, copies=()))
