@@ -21,6 +21,8 @@ def narrow_stack(
     stack: PreparedStack, project: Project, deployed: DeployedStack, keys: Collection[str]
 ) -> PreparedStack:
     """Return `stack` with only the services `keys`, and what these use. Raises Invalid."""
+    if deployed.removed is not None:  # the others do not come back
+        deployed = deployed._replace(services={})
     whole = stack.spec
     names = {f"{project.name}_{key}" for key in keys}
     covered = [service for service in whole["Services"] if service["Name"] in names]

@@ -99,7 +99,7 @@ WRITTEN: dict[type[Struct], FieldPermissions] = {
     secret.Driver: FieldPermissions("name options"),
     StackSpec: FieldPermissions(
         "name labels services networks secrets configs source credentials kept_secrets kept_configs"
-        " inputs checkout file_origins"
+        " inputs checkout file_origins left_out"
     ),
     CheckoutFiles: FieldPermissions(
         "directory tracked unsent deleted state paths_in_git paths_with_local_run chosen_paths"
@@ -126,7 +126,9 @@ WRITTEN: dict[type[Struct], FieldPermissions] = {
     ),
     ServiceSelection: FieldPermissions("services"),
     RollbackRequest: FieldPermissions("message after request_id author to accepted_losses stack"),
-    RunConfig: FieldPermissions("service cmd entrypoint env user working_dir tty console_size"),
+    RunConfig: FieldPermissions(
+        "service cmd entrypoint env user working_dir tty console_size stack"
+    ),
 }
 
 _OBJECT = "id version created_at updated_at"

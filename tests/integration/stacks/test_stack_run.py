@@ -40,6 +40,11 @@ services:
     ports: ["8080:80"]
     stop_signal: SIGKILL
     deploy: {restart_policy: {delay: 1h}}
+  report:
+    image: tool:1
+    pull_policy: never
+    profiles: [tools]
+    volumes: [data:/data, ./key.txt:/title:ro]
 volumes: {data: {}}
 secrets: {key: {file: key.txt}}
 """
@@ -139,6 +144,8 @@ def test_one_off_commands(cluster: Cluster, tmp_path: Path) -> None:
     homes = via.api.get("/shoal/volume-homes")
     script = "echo row >/data/table; /busybox wget -qO- http://db/table"
     assert laptop.run("shop", "db", "sh", "-c", script) == (0, b"row\n", "")
+    found = laptop.run("shop", "report", "cat", "/title", "/data/table")  # it is not deployed
+    assert found[:2] == (0, b"sesame\nrow\n"), found
     code, _, errors = laptop.run("shop", "db")
     assert (code, "shoal service exec -it shop_db" in errors) == (1, True), errors
     code, _, errors = laptop.run("shop", "db", *SERVER)

@@ -1,9 +1,11 @@
 """Deploys, plans and runs single services of a compose file."""
 
+import contextlib
 import json
 
 import pytest
 
+from cli.commands.stacks import stack_run
 from common.model.secret import Secret
 from manager.deployments import history
 from manager.queries.kept_files import is_from_compose_file
@@ -94,14 +96,28 @@ async def test_services_with_changed_files_in_one_volume_are_deployed_together(c
 
 
 async def test_what_a_role_has_written_for_another_service_keeps_its_limits(cluster):
-    file = {"web": {"image": "web:1"}, "worker": {"image": "a:1", "privileged": "${DEBUG:-false}"}}
-    await deploy(cluster, "shop", file, caller=deploy_role("shop"))
+    file = {"web": {"image": "web:1"}, "worker": {"image": "a:1", "cap_add": ["${CAP:-CHOWN}"]}}
+    await deploy(cluster, "shop worker", file, caller=deploy_role("shop"))
     await deploy(cluster, "shop web", {"web": {"image": "web:1", "cap_add": ["SYS_ADMIN"]}})
-    assert "its limits apply" in await output_of(cluster, "stack env set shop DEBUG=true", code=1)
+    assert "its limits apply" in await output_of(
+        cluster, "stack env set shop CAP=SYS_ADMIN", code=1
+    )
+
+
+def wait_for_command(client, id, *, tty):
+    """Stand in for the terminal, which needs a real socket."""
+    raw, _ = client.hijack(f"/shoal/exec/{id}/start", {})
+    with contextlib.closing(raw):
+        while raw.recv(4096):
+            pass
+    return {"ExitCode": 0}
 
 
 @pytest.mark.parametrize("sender", [{}, {"caller": deploy_role("shop")}], ids=["admin", "role"])
-async def test_a_service_of_an_inactive_profile_runs_without_a_deployment(cluster, sender):
+async def test_a_service_of_an_inactive_profile_runs_without_a_deployment(
+    cluster, sender, monkeypatch
+):
+    monkeypatch.setattr(stack_run, "_relay", wait_for_command)
     seed = {
         "build": "seed",
         "profiles": ["tools"],

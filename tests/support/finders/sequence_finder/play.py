@@ -45,7 +45,7 @@ class _User:
         self._cluster = cluster
         self._services = services
         self._with_detours = with_detours
-        self._verbs: list[str] = []
+        self._has_other_history = False  # than the other run, as a detour has deployed in parts
         self._deployments: list[int] = []  # the number of the last one, after each step
 
     async def take(self, step: str) -> Outcome:
@@ -63,7 +63,7 @@ class _User:
         if verb == "with":
             assert exit_code == 0, output
             cluster.running("shop_db")[0].write(f"{DATA}/rows", "orders")
-        self._verbs.append(verb)
+        self._has_other_history |= verb == "each" or (verb == "down" and bool(arguments))
         deployments = history.list_deployments(cluster.view(), "shop")
         self._deployments.append(deployments[0].number if deployments else 0)
         touched = {*cluster.started[started:], *running.difference(cluster.running())}
@@ -92,12 +92,12 @@ class _User:
             case "alone":
                 return [f"stack deploy --no-deps {target}"] if named else []
             case "set":
-                return [f"stack env set shop {arguments[0]}=set{len(self._verbs)}"]
+                return [f"stack env set shop {arguments[0]}=set{len(self._deployments)}"]
             case "scale":
                 return [f"service scale shop_web={arguments[0]}"]
             case "rollback":
                 flags = [f"--{argument}" for argument in arguments]
-                if "each" in self._verbs:  # that detour makes a longer history
+                if self._has_other_history:
                     flags.append(f"--to {self._deployments[-2]}")
                 return [f"stack rollback --accept-losses {' '.join(flags)} shop"]
         raise ValueError(f"there is no step {verb}")

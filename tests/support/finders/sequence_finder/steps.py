@@ -68,4 +68,9 @@ def draw_steps(seed: int) -> list[str]:
         if verb in ("deploy", "alone", "down", "each"):
             steps += [edit() for _ in range(rng.randint(0, 3))]
         steps.append(command(verb))
-    return steps
+    if "down" not in verbs:
+        return steps
+    # On purpose, `up` after `down` starts a service that was scaled to 0, and lets a new value in
+    # .env win over `env set`.
+    exempt = {"scale:0", *(f"edit:{name}" for name in VARIABLES if f"set:{name}" in steps)}
+    return [step for step in steps if step not in exempt]
