@@ -147,7 +147,9 @@ def _takes_several(line: str) -> bool:
     command, words = shoal, iter(line.split())
     while isinstance(command, click.Group):
         command = command.get_command(click.Context(command), next(words))
-    return [one.nargs for one in command.params if one.required] == [-1]
+    return [one.nargs for one in command.params if one.required] == [
+        -1
+    ] or line == "stack inspect x"
 
 
 @pytest.mark.parametrize("line", list(filter(_takes_several, lines())))

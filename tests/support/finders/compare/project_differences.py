@@ -1,7 +1,7 @@
 """Compares what the programs of a project have seen with Compose and with Shoal. Does no I/O.
 
-Each difference must be named in Shoal's output (`NAMED`), or be one of the deliberate ones in
-`_expected`, which docs/reference/compose-files.md lists.
+Each difference must be one of the deliberate ones in `_expected`, which
+docs/reference/compose-files.md lists.
 """
 
 import re
@@ -11,18 +11,14 @@ from tests.support.finders.compare.compose_files import Project, projects
 
 Seen = dict[str, Any]
 
-# The pattern for what differs, and that for the note which names it. \1 is the service.
-NAMED = ((r"began (\w+)", r"services\.\1\.depends_on\.db\.restart: is left out"),)
-
 
 def compare(case: dict[str, Any], compose: dict[str, Seen], shoal: dict[str, Seen]) -> list[str]:
-    """Return the differences that are neither deliberate nor named."""
-    found, output = [], ""
+    """Return the differences that are not deliberate."""
+    found = []
     before: tuple[Project, Seen] = Project({}), {"exit": 0}
     completed: set[str] = set()  # the services that Shoal has run with success for these files
     for step, project in zip(compose, projects(case), strict=True):
         seen = shoal[step]
-        output += seen["output"]  # a note need not be repeated at each deployment
         if project != before[0]:
             completed = {name for name in completed if _stays_ended(name, project, before[0])}
         right = _expected(project, compose[step], before[1], completed)
@@ -30,7 +26,6 @@ def compare(case: dict[str, Any], compose: dict[str, Seen], shoal: dict[str, See
             if (
                 right.get(key) != seen.get(key)
                 and _is_certain(key, project, right, seen, after_failure=before[1]["exit"] != 0)
-                and not _is_named(key, output)
                 and not _follows_edited_file(key, project, before[0])
             ):
                 line = (
@@ -95,18 +90,12 @@ def _is_certain(key: str, project: Project, right: Seen, seen: Seen, after_failu
 def _follows_edited_file(key: str, project: Project, before: Project) -> bool:
     """Whether `key` tells of a new task for an edited file. Compose keeps the old container."""
     kind, name, *_ = *key.split(), ""
-    new, old = (one.services.get(name, {}).get("settings") for one in (project, before))
-    return kind in ("began", "order") and new != old
-
-
-def _is_named(key: str, output: str) -> bool:
-    words = " ".join(output.split())
-    matches = ((re.fullmatch(what, key), note) for what, note in NAMED)
-    return any(
-        re.search(note.replace(r"\1", match[match.lastindex or 0]), words)
-        for match, note in matches
-        if match
+    causes = name, project.services.get(name, {}).get("restarts_with", name)
+    new, old = (
+        [one.services.get(cause, {}).get("settings") for cause in causes]
+        for one in (project, before)
     )
+    return kind in ("began", "order") and new != old
 
 
 def _of(kind: str, seen: Seen) -> dict[str, list[str]]:
