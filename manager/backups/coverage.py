@@ -85,9 +85,12 @@ class CoveredVolume(msgspec.Struct, frozen=True, kw_only=True):
 
 def is_excluded(view: View, volume: str) -> bool:
     """Whether all that write to a volume say that it needs no backup. Else its readers decide."""
+    services = consumers.services_mounting(view, volume)
+    if len(services) == 1 and _is_unlabelled_cache(services[0]):
+        return True
     mounts = [
         mount
-        for service in consumers.services_mounting(view, volume)
+        for service in services
         for slot in [local_volumes.first_slot_mounting(service, volume) or 0]
         for mount in local_volumes.mounts_of_volume(service, volume, slot)
     ]
@@ -96,6 +99,11 @@ def is_excluded(view: View, volume: str) -> bool:
     if not deciding:
         return backup_labels.is_off(own)
     return all(backup_labels.is_excluded(mount, own) for mount in deciding)
+
+
+def _is_unlabelled_cache(service: Service) -> bool:
+    """A restore or a copy of its stack would otherwise bring back jobs that are done."""
+    return local_volumes.may_be_cache(service.spec) and not sharing.policy_label(service)
 
 
 def _own_label(view: View, record: VolumeRecord) -> str:
@@ -387,7 +395,10 @@ def _gaps(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
             continue
         away = [copy for copy in records.copies_in_use(view, record) if copy.node_id != record.home]
         is_each = sharing.sharing_mode(view, service, record) is sharing.SharingMode.EACH
-        if is_excluded(view, name) or (is_each and all(map(backup_labels.is_excluded, mounts))):
+        if _is_unlabelled_cache(service):
+            reason = "Redis may be a cache; if its data matters, mount a named volume"
+            yield name, reason, unwritten_volumes.is_unwritten(view, name)
+        elif is_excluded(view, name) or (is_each and all(map(backup_labels.is_excluded, mounts))):
             yield name, "it has the label shoal.backup=off", True
         elif not volume.is_plain or records.is_remote_storage(record):
             yield name, "it has options or a driver", has_job

@@ -39,11 +39,8 @@ def rename_kept_volumes(patch):
     patch.setattr("common.volumes.anonymous_volumes.volume_name", lambda name, _: f"{name}-kept")
 
 
-def hand_on_no_volumes(patch):
-    async def take_nothing(*_):
-        pass
-
-    patch.setattr("worker.engine.file_handover.FileHandover.take_volumes", take_nothing)
+def set_each_dump_aside(patch):
+    patch.setattr("worker.agent.redis_dumps.is_too_new", lambda *_: True)
 
 
 def force_each_update(patch):
@@ -57,7 +54,7 @@ def force_each_update(patch):
         (refuse_changes_of_redis, "A new refusal", "exit code 1, was 0"),
         (restart_later, "A longer gap", "shop_queue does not serve for"),
         (rename_kept_volumes, "Another volume", "shop_wiki has shop_wiki-kept:/data"),
-        (hand_on_no_volumes, "Another volume", "a task of shop_queue has lost"),
+        (set_each_dump_aside, "Another volume", "a task of shop_queue has lost"),
         (force_each_update, "A needless restart", "shop_wiki starts 1 tasks, was 0"),
     ),
 )

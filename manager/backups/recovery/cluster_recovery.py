@@ -42,7 +42,7 @@ from manager.backups.snapshot_selection import LATEST
 from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.queries import nodes
 from manager.queries.nodes import hostname_or_id
-from manager.specs.local_volumes import HOME
+from manager.specs.local_volumes import HOME, unwritten_names
 from manager.store.store import Store, Tx, View
 from manager.verdicts.rollout_evaluator import RouteChecker
 from manager.volume_operations.move_plan import source_node
@@ -342,6 +342,8 @@ def _would_start_empty(view: View) -> list[str]:
     """Return an error for each volume without a backup whose services would not wait for it."""
     found = []
     for name, services in lost_volumes.missing_volumes(view).items():
+        if any(name in unwritten_names(service) for service in services):
+            continue
         bound = lost_volumes.services_tied_to_volume(view, name)
         if hasty := [s for s in services if s in bound and sharing.service_policy(view, s) != HOME]:
             wait = f"shoal service update --detach --label-add shoal.volumes={HOME}"

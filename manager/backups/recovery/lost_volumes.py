@@ -30,6 +30,7 @@ class SkipReason(enum.Enum):
     """Why a volume is not restored. Each value is a message template for the volume names."""
 
     LEFT_OUT = "these volumes start empty, because a label leaves them out of the backups: {}"
+    CACHE = "Redis had no named volume, so these have no backups, and start empty: {}"
     PER_NODE = "each node had its own files in these volumes, and new nodes start without any: {}"
     UNUSED = "no service used these volumes, or these copies of them, so they are not restored: {}"
     MOUNTED = (
@@ -124,7 +125,8 @@ def skip_reason(view: View, record: VolumeRecord, copy: VolumeCopy) -> SkipReaso
         is_plain = any(v.is_plain for s in services if (v := local_volumes.find(s, record.id)))
         return SkipReason.MOUNTED if is_plain else SkipReason.UNUSED
     if coverage.is_excluded(view, record.id):
-        return SkipReason.LEFT_OUT
+        is_cache = any(local_volumes.may_be_cache(service.spec) for service in services)
+        return SkipReason.CACHE if is_cache else SkipReason.LEFT_OUT
     is_used, home = copy.state is CopyState.USED, record.find_copy(record.home)
     if not services:
         return None if is_used and copy == home else SkipReason.UNUSED

@@ -5,13 +5,16 @@ import contextlib
 
 import pytest
 
+from common.model.backups import BackupPlanCreate
 from common.model.cluster import Cluster
 from common.model.service import Service
 from common.release_versions import FLOOR
 from tests.sim.cluster.steps import append_to, deploy
+from tests.support.cluster.backup_repository import BackupRepository
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import only_process
 from tests.support.cluster.registry import Program
+from tests.unit.manager.backups.repository import KIT, error_of
 from worker.agent.task_manager import TaskManager
 
 ROUTED = {"labels": {"shoal.route": "a.example.com:80"}}
@@ -19,7 +22,7 @@ DUMP = "/data/dump.rdb"
 
 
 @contextlib.asynccontextmanager
-async def deployed_on_worker(service):
+async def deployed_on_worker(service, volumes=()):
     async with simulated_cluster(workers=1) as cluster:
         for image in ("app:1", "app:2"):
             cluster.registry.push(image, Program(boot_s=8), volumes=("/data",))
@@ -27,7 +30,7 @@ async def deployed_on_worker(service):
             cluster.registry.push(image, Program(stop_s=3), volumes=("/data",))
         cluster.write({"redis.conf": "maxmemory 1gb"})
         await cluster.shoal("node update --availability pause m1")
-        await deploy(cluster, "s", {"app": service})
+        await deploy(cluster, "s", {"app": service}, volumes=volumes)
         await cluster.shoal("node activate m1")
         yield cluster
 
@@ -85,6 +88,7 @@ async def test_a_redis_with_settings_waits_for_a_drained_node_once_it_has_saved(
         assert ("s_app-data" in await why(cluster)) is saves_at_stop
 
 
+@pytest.mark.release_check
 async def test_a_write_on_a_node_that_was_cut_off_is_named_when_it_returns():
     home = {"labels": {"shoal.volumes": "home"}}
     async with deployed_on_worker({"image": "app:1", "deploy": home}) as cluster:
@@ -99,6 +103,7 @@ async def test_a_write_on_a_node_that_was_cut_off_is_named_when_it_returns():
         assert "earlier files of its volume s_app-data are on w1" in await why(cluster)
 
 
+@pytest.mark.release_check
 async def test_redis_returns_to_an_older_dump_only_by_choice():
     async with deployed_on_worker({"image": "redis:7"}) as cluster:
         append_to(app(cluster), DUMP, "5 jobs")
@@ -162,3 +167,39 @@ async def test_replicas_stay_together_only_for_data_and_are_told_once(path, node
         assert len(set(nodes_of(cluster))) == nodes
         assert ("Warning" in first) is ("together" in first) is (nodes == 1)
         assert "Warning" not in again
+
+
+async def enable_backups(cluster, monkeypatch):
+    repository = BackupRepository(monkeypatch)
+    plan = BackupPlanCreate(kit=KIT, schedule="@yearly")
+    assert await error_of(cluster.manager.leader_components.plans.enable(plan)) == ""
+    return repository
+
+
+async def test_a_check_makes_only_the_missing_backups_of_data(monkeypatch):
+    async with simulated_cluster() as cluster:
+        repository = await enable_backups(cluster, monkeypatch)
+        images = {"app": "app:1", "idle": "idle:1", "queue": "redis:7"}
+        for image in images.values():
+            cluster.registry.push(image, volumes=("/data",))
+        await deploy(cluster, "s", {name: {"image": image} for name, image in images.items()})
+        app(cluster).write("/data/app.db", "row")
+        only_process(cluster, "s_queue").write(DUMP, "jobs")
+        await asyncio.sleep(2)
+        await cluster.shoal("backup check s")
+        assert {one.name for one in repository.snapshots if one.stack} == {"s_app-data"}
+
+
+@pytest.mark.release_check
+async def test_a_recovery_does_not_wait_for_an_unwritten_volume(monkeypatch):
+    service = {"image": "plain:1", "volumes": ["files:/files"]}
+    async with deployed_on_worker(service, volumes=["files"]) as cluster:
+        await enable_backups(cluster, monkeypatch)
+        app(cluster).write("/files/upload", "cat")
+        await cluster.shoal("backup run s")
+        await deploy(cluster, "s", {"app": service | {"image": "app:1"}}, volumes=["files"])
+        cluster["w1"].power_off()
+        await asyncio.sleep(60)
+        await cluster.shoal("node recover --yes --machine-is-off w1")
+        await cluster.until(lambda: nodes_of(cluster) == ["m1"])
+        assert app(cluster).read("/files/upload") == "cat"

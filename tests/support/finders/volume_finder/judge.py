@@ -135,7 +135,8 @@ class Judge:
                 self.wishes[spec.name] = old if old and is_same else self._wish(spec, old)
         self._earlier += [old for name, old in before.items() if self.wishes.get(name) is not old]
         for text, (name, wish) in itertools.product(warnings, self.wishes.items()):
-            if names(text, name) and "backups of" not in text:
+            is_of_files = "backups of" not in text and "fail together" not in text
+            if names(text, name) and is_of_files:
                 wish.warnings.append(text)
                 self._split.update(_SPLIT.findall(text))
         for volume in list(self.main):

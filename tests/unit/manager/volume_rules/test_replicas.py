@@ -20,6 +20,10 @@ ROWS = Mount(source="rows", target="/var/lib/postgresql/data")
 NFS = VolumeOptions(driver_config=DriverConfig(options={"type": "nfs", "device": ":/rows"}))
 AUTOSCALED = SHOP | {AUTOSCALE: "1-3", AUTOSCALE_CPU: "0.5"}
 AT_HOME = SHOP | {VOLUMES: "home"}
+TOGETHER = (
+    "web has all replicas on the node of its volume uploads, so they fail together; if each node "
+    "may have its own files: write shoal.volumes: per-node under deploy: labels:"
+)
 
 
 async def start_web(disks: Disks, mount: Mount = UPLOADS, **more):
@@ -48,7 +52,8 @@ async def test_more_replicas_share_the_directory(disks: Disks, mount, waits_for_
         assert disks.where(web) == home * replicas
     assert disks.stale == []
     assert not waits_for_homes or disks.why(web) == ""
-    assert not waits_for_homes or mount is DIRECTORY or warnings(disks, web) == ""
+    expected = "" if mount.read_only else TOGETHER
+    assert not waits_for_homes or mount is DIRECTORY or warnings(disks, web) == expected
 
 
 async def test_readers_are_spread_if_each_node_has_the_files(disks: Disks) -> None:
@@ -77,7 +82,7 @@ async def test_replicas_with_a_bound_directory_are_told_how_to_spread(disks: Dis
 
 async def test_the_first_replicas_share_it_too(disks: Disks) -> None:
     web = await start_web(disks, replicas=3)
-    assert (len(set(disks.where(web))), warnings(disks, web), disks.stale) == (1, "", [])
+    assert (len(set(disks.where(web))), warnings(disks, web), disks.stale) == (1, TOGETHER, [])
 
 
 async def test_replicas_that_the_autoscaler_adds_share_it(disks: Disks) -> None:
@@ -210,6 +215,8 @@ async def test_other_new_servers_start(disks: Disks, mount, image, labels) -> No
     ("image", "target", "command", "env", "is_refused"),
     [
         ("redis:7", "/data", "", "", False),
+        ("redis:7", "/data", "redis-server /etc/redis.conf", "", False),
+        ("redis:7", "/data", "redis-server --save 60 1", "", True),
         ("redis:7", "/data", "redis-server --appendonly yes", "", True),
         ("redis:7", "/data", "redis-server --appendonly yes --replicaof main 6379", "", False),
         ("mongo:8", "/data/db", "mongod", "", True),
