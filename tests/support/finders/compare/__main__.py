@@ -1,8 +1,8 @@
 """Gives generated cases to Docker Engine and to Shoal, and prints the differences: `make compare`.
 
 A kind of cases has the functions `generate`, `observe`, `compare`, `smaller` and `text`. Shoal gets
-as many machines as its `MACHINES` says, and Docker one. Life cycles reboot their machines, so they
-run in batches on their own labs, and are not shrunk.
+as many machines as its `MACHINES` says, and Docker one. Life cycles, also those of image volumes,
+reboot or drain their machines, so they run in batches on their own labs, and are not shrunk.
 """
 
 import argparse
@@ -26,11 +26,14 @@ from lab import images
 from lab.cluster import Cluster
 from lab.namespaces import LabError
 from tests.support.finders.compare import KINDS, RECORDED
+from tests.support.finders.compare.image_volumes import batches as volume_batches
+from tests.support.finders.compare.image_volumes import cases as volume_cases
 from tests.support.finders.compare.life_cycles import batches, cases
 from tests.support.finders.shrinking import shrink_case
 from tests.support.lab.hidden_files import hide_from_machines
 
 _LIFE_CYCLES = "life-cycles"
+_IMAGE_VOLUMES = "image-volumes"
 
 
 class Pair:
@@ -103,6 +106,21 @@ def _life_cycles_agree(seeds: range, machines: int) -> bool:
     return agree
 
 
+def _image_volumes_agree(seeds: range, release: str) -> bool:
+    """Try the life cycles of images with a VOLUME, and print the results."""
+    agree = True
+    options = f"--kind {_IMAGE_VOLUMES}" + (f" --release {release}" if release else "")
+    for seed, faults in volume_batches.faults(seeds, release):
+        if faults:
+            agree = False
+            again = f"make compare SEED={seed} ARGS='{options}'"
+            case = volume_cases.text(volume_cases.generate(seed))
+            _say(f"{_IMAGE_VOLUMES} {seed} differs. Repeat it: {again}", case, *faults, "")
+        else:
+            _say(f"{_IMAGE_VOLUMES} {seed}: the same")
+    return agree
+
+
 def _record_life_cycles(file: Path) -> None:
     entries = [json.loads(line) for line in file.read_text().splitlines()]
     batch = [msgspec.convert(entry["case"], cases.Case) for entry in entries]
@@ -113,12 +131,13 @@ def _record_life_cycles(file: Path) -> None:
 
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    kinds = [*KINDS, _LIFE_CYCLES]
+    kinds = [*KINDS, _LIFE_CYCLES, _IMAGE_VOLUMES]
     parser.add_argument("--kind", choices=kinds, action="append", help="default: all, in turn")
     parser.add_argument("--seed", type=int, help="the first seed; default: a random one")
     parser.add_argument("--count", type=int, help="default: 1 with --seed, or else without end")
     parser.add_argument("--minutes", type=float, default=math.inf, help="end after this time")
     parser.add_argument("--machines", type=int, default=1, help="Shoal's, for life cycles")
+    parser.add_argument("--release", default="", help="or a commit: Shoal's, for image volumes")
     parser.add_argument("--shrink", action="store_true", help="make cases that differ smaller")
     parser.add_argument("--record", action="store_true", help=f"renew the answers in {RECORDED}")
     given = parser.parse_args()
@@ -159,6 +178,9 @@ def main() -> int:
             if _LIFE_CYCLES in given.kind and (is_last or batches.is_full(seeds)):
                 failed |= not _life_cycles_agree(seeds, given.machines)
                 untried = seeds.stop
+            seeds = range(seed - (seed - first) % volume_batches.SIZE, seed + 1)
+            if _IMAGE_VOLUMES in given.kind and (is_last or len(seeds) == volume_batches.SIZE):
+                failed |= not _image_volumes_agree(seeds, given.release)
             if is_last:
                 break
     return int(failed)
