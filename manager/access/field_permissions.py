@@ -32,7 +32,7 @@ class FieldPermissions(NamedTuple):
 
 # These are judged when they are stored, so that a stack can keep what an admin has put into it.
 PARTS = (service.ServiceSpec, network.NetworkSpec, secret.SecretSpec, secret.ConfigSpec)
-REQUESTS = (StackSpec, DeploymentRequest, RollbackRequest, RunConfig)
+REQUESTS = (StackSpec, DeploymentRequest, RollbackRequest, RunConfig, ServiceSelection)
 
 WRITTEN: dict[type[Struct], FieldPermissions] = {
     service.ServiceSpec: FieldPermissions(
