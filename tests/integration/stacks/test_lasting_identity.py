@@ -57,7 +57,15 @@ services:
       interval: 1s
       retries: 60
     deploy: {replicas: 2}
-volumes: {data: }
+  worker:
+    image: redis:7
+    command: >-
+      sh -c 'trap "sleep 1; redis-cli -h db get ready >/work/last 2>&1; exit" TERM;
+      sleep 999 & wait'
+    volumes: ["work:/work"]
+    depends_on: [db]
+    stop_grace_period: 1m
+volumes: {data: , work: }
 """
 
 
@@ -77,11 +85,18 @@ def running_task(cluster, service):
     return next((task for task in tasks if task["Status"]["State"] == "running"), {})
 
 
-def test_names_lead_to_tasks_that_are_not_healthy_yet(shell):
+def test_names_lead_to_tasks_that_are_not_healthy_yet_or_are_being_removed(cluster, shell):
     (shell.home / "names.yaml").write_text(REDIS)
     shell.run(f"{DEPLOY} -f names.yaml names")
     assert shell.run("shoal service exec names_db hostname") == "db\n"
     shell.run("shoal stack rm names")
+
+    def last_answer():
+        volumes = (machine.state_dir / "volumes/names_work" for machine in cluster.machines)
+        return "".join(path.read_text() for volume in volumes for path in volume.glob("*/last"))
+
+    wait_until(last_answer, "the worker has asked its database", 60)
+    assert last_answer() == "yes\n"
 
 
 def test_rows_in_the_journal_outlive_a_restart(shell):

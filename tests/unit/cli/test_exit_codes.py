@@ -54,6 +54,7 @@ ARGUMENTS = {
 }
 _LISTS = (
     r"GET /(services|tasks|nodes|secrets|configs|containers/json|.*/history)(\?|$)|DELETE /images/"
+    r"|GET /shoal/stacks$"
 )
 _ANSWER = OBJECT | {"Volumes": [], "Steps": [], "Parts": [], "Counts": {}, "StatusCode": 0}
 _ANSWER |= {"Decisions": [], "Descriptor": {"digest": f"sha256:{'a' * 64}"}}

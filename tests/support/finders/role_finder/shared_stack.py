@@ -192,6 +192,10 @@ class SharedRun(Run):
             for each in filters:
                 for volume in self._api.get("/volumes", filters=each)["Volumes"]:
                     self._api.delete(f"/volumes/{volume['Name']}")
+            for name in SHARED_STACKS:  # until the leader knows that the volumes are gone
+                with contextlib.suppress(ApiError):
+                    self._api.get(f"/shoal/stacks/{name}", inputs=1, removed=1)
+                    return False
             return not any(self._api.get("/networks", filters=each) for each in filters)
 
         for name in SHARED_STACKS:
