@@ -174,3 +174,34 @@ def test_code_in_an_images_volume_is_that_of_each_release(shell):
     assert said.split() == ["two", "1", "1"]
     assert "loses the files" not in shell.run("shoal why pages_web")
     shell.run("shoal stack rm --volumes pages")
+
+
+# It notes each page that it sees, and first writes to its volume when it is stopped.
+PAGE_SCRIPT = """
+grep -q broken /www/page && sleep 1 && exit 1
+trap 'sort -u /seen >/www/seen; exit' TERM
+while true; do cat /www/page >>/seen; sleep 0.1; done
+"""
+PAGE_FILE = """
+services:
+  web:
+    build: .
+    healthcheck: {test: test -e /seen, interval: 1s}
+    deploy: {update_config: {monitor: 1s, order: start-first}}
+"""
+
+
+@pytest.mark.release_check
+def test_an_old_task_sees_no_later_release_and_its_first_write_is_kept(shell):
+    shell.run("mkdir docs")
+    (shell.home / "docs/compose.yaml").write_text(PAGE_FILE)
+    (shell.home / "docs/serve").write_text(PAGE_SCRIPT)
+    (shell.home / "docs/Dockerfile").write_text(
+        'FROM ledger\nCOPY page /www/\nCOPY serve /\nVOLUME /www\nCMD ["sh", "/serve"]'
+    )
+    for release, code in (("one", 0), ("broken", 1), ("two", 0)):
+        shell.run(f"cd docs; echo {release} >page; {DEPLOY} docs", code)
+    in_task = "shoal service exec docs_web"
+    wait_until(lambda: "seen" in shell.run(f"{in_task} ls /www"), "the write is there", 30)
+    assert shell.run(f"{in_task} cat /www/page /www/seen").split() == ["two", "one"]
+    shell.run("shoal stack rm --volumes docs")

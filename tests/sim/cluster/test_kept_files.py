@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.mounts import Mount, VolumeOptions
-from tests.sim.cluster.steps import append_to, crash, deploy, output_of
+from tests.sim.cluster.steps import append_to, crash, deploy, deploy_role, output_of
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import only_process
 from tests.support.cluster.registry import Program
@@ -134,6 +134,17 @@ async def test_an_images_files_follow_it_and_copied_code_stays_until_it_is_renew
         assert old.read_text() == "1"
         await cluster.shoal("stack rm --volumes blog")
         assert not old.exists()
+
+
+async def test_the_role_deploy_renews_the_volumes_of_a_service_without_its_dependencies():
+    services = {"web": {"image": "blog:1", "depends_on": ["media"]}, "media": {"image": "blog:1"}}
+    async with cluster_with_blog() as cluster:
+        await deploy(cluster, "blog", services, caller=deploy_role("blog"))
+        media = only_process(cluster, "blog_media")
+        services["web"]["image"] = "blog:2"
+        await deploy(cluster, "-V blog web", services, caller=deploy_role("blog"))
+        assert blog_files(cluster) == {"theme": "2", "code": "2"}
+        assert only_process(cluster, "blog_media") is media
 
 
 async def test_a_stateful_service_keeps_all_files():
