@@ -53,7 +53,8 @@ ARGUMENTS = {
     "volume update": "--availability pause x",
 }
 _LISTS = (
-    r"GET /(services|tasks|nodes|secrets|configs|containers/json|.*/history)(\?|$)|DELETE /images/"
+    r"GET /(services|tasks|nodes|secrets|configs|containers/json|shoal/stacks|.*/history)(\?|$)"
+    r"|DELETE /images/"
     r"|GET /shoal/stacks$"
 )
 _ANSWER = OBJECT | {"Volumes": [], "Steps": [], "Parts": [], "Counts": {}, "StatusCode": 0}
