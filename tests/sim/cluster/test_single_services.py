@@ -1,7 +1,9 @@
 """Deploys, plans and runs single services of a compose file."""
 
+import asyncio
 import contextlib
 import json
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -9,6 +11,7 @@ from cli.commands.stacks import stack_run
 from common.model.secret import Secret
 from manager.deployments import history
 from manager.queries.kept_files import is_from_compose_file
+from node.api.server import hijack
 from tests.sim.cluster.steps import JOB, deploy, deploy_role, in_checkout, output_of
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import only_process, services
@@ -118,6 +121,8 @@ async def test_a_service_of_an_inactive_profile_runs_without_a_deployment(
     cluster, sender, monkeypatch
 ):
     monkeypatch.setattr(stack_run, "_relay", wait_for_command)
+    monkeypatch.setattr(hijack._Connection, "head_taken", AsyncMock())
+    monkeypatch.setattr(hijack._Connection, "watch", lambda *_: asyncio.Event().wait())
     seed = {
         "build": "seed",
         "profiles": ["tools"],
