@@ -1,9 +1,11 @@
 """Types a sequence on a simulated cluster, and records what runs after each command."""
 
+import datetime as dt
 from collections.abc import Sequence
 from typing import NamedTuple
+from unittest.mock import patch
 
-from manager.deployments import history
+from manager.deployments import deployer, history, progress_stream
 from tests.support.cluster.cluster import SimulatedCluster, simulated_cluster
 from tests.support.cluster.shim import Process
 from tests.support.finders.sequence_finder.project import DATA, READ_PATHS, Project
@@ -23,6 +25,9 @@ class Outcome(NamedTuple):
     lost_own_files: set[str]  # the services that lack what they wrote outside of volumes
 
 
+# Looking at a release ten times a second, while it is watched, would take much CPU time.
+@patch.object(progress_stream, "POLL_S", 1.0)
+@patch.object(deployer, "TICK", dt.timedelta(seconds=1))
 async def play(steps: Sequence[str], *, with_detours: bool) -> list[Outcome]:
     """Return the outcome of each step that is no edit."""
     features = split(steps[0])[1]

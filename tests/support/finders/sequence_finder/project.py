@@ -68,8 +68,6 @@ class Project:
             name: {"image": self._image(name), "environment": {"EDIT": str(self._edits[name])}}
             for name in self.services
         }
-        for entry in entries.values():  # watching a release costs CPU time, and none fails here
-            entry["deploy"] = {"update_config": {"monitor": "1ms"}}
         entries["db"]["volumes"] = [f"data:{DATA}"]
         web, worker = entries["web"], entries["worker"]
         for entry, own in ((web, "COLOUR"), (worker, "QUEUE")):
@@ -80,9 +78,9 @@ class Project:
             entries["migrate"]["depends_on"] = ["db"]
             web["depends_on"]["migrate"] = {"condition": "service_completed_successfully"}
         if "global" in self._features:
-            worker["deploy"]["mode"] = "global"
+            worker["deploy"] = {"mode": "global"}
         if "replicas" in self._features:
-            web["deploy"]["replicas"] = 2
+            web["deploy"] = {"replicas": 2}
         if "mounts" in self._features:
             web["volumes"] = ["./app.conf:/etc/app.conf:ro"]
             worker["volumes"] = [*web["volumes"], "./jobs.conf:/etc/jobs.conf:ro"]

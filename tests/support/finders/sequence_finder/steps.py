@@ -66,7 +66,7 @@ def draw_steps(seed: int) -> list[str]:
     steps = [_step("with", features)]
     for verb in verbs:
         if verb in ("deploy", "alone", "down", "each"):
-            steps += [edit() for _ in range(rng.randint(0, 3))]
+            steps += [edit() for _ in range(rng.randint(0 if verb == "down" else 2, 4))]
         steps.append(command(verb))
     if "down" not in verbs:
         return steps
