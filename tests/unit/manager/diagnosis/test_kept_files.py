@@ -312,7 +312,9 @@ async def test_the_deployment_after_a_removal_says_how_to_mount_the_old_volume(
 
 async def test_an_app_gets_a_named_volume_in_place_of_its_images(cluster):
     await cluster.deploy("image: 'ledger:1'")
-    result = await cluster.deploy("{image: 'ledger:1', volumes: ['/srv/new:/store']}")
+    result = await cluster.deploy(
+        "{image: 'ledger:1', volumes: ['new:/store']}", volumes={"new": {}}
+    )
     assert result.exit_code == 0, result.output
 
 
