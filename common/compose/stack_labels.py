@@ -21,6 +21,7 @@ NEVER_PULL = "never"
 PULLED_AT = "x-shoal.pulled_at"  # when a deployment has taken the image from its registry
 NO_NETWORK = "x-shoal.no_network"  # on a service that `network_mode: none` has cut off
 RESTART_WITH = "x-shoal.restart_with"  # on a service: its dependencies with `restart: true`
+RESTART_WITH_RELEASE = "0.8.0"
 NAME_MAX = 63  # of a volume or secret
 
 

@@ -24,13 +24,9 @@ from common.model.service import (
     ServiceSpec,
     UpdateConfig,
 )
-from common.model.task import (
-    ContainerSpec,
-    NetworkAttachmentConfig,
-    RestartPolicy,
-)
+from common.model.task import ContainerSpec, NetworkAttachmentConfig, RestartPolicy
 from manager.api import restricted_images, validate
-from manager.deployments import contents, history, service_order
+from manager.deployments import contents, dependent_restarts, history, service_order
 from manager.orchestrator import secret_versions
 from manager.queries import visibility
 from manager.queries.lookup import NotFoundWithSuggestion, find_network
@@ -99,7 +95,8 @@ def admit_deployment(
 
     Other entrances keep the mode: Docker's clients send it again, and it cannot change.
     """
-    return service_order.convert_awaited_to_jobs([*stack, *left_out])[: len(stack)]
+    specs = service_order.convert_awaited_to_jobs([*stack, *left_out])[: len(stack)]
+    return tuple(map(dependent_restarts.without_label_on_job, specs))
 
 
 @contextlib.contextmanager

@@ -15,7 +15,7 @@ from common.model.task import Task
 from common.readiness_verdict import VerdictState
 from manager.api import stack_stop, stacks
 from manager.api.stacks import StackChanges
-from manager.deployments import replica_counts, service_order, volume_renewal
+from manager.deployments import dependent_restarts, replica_counts, service_order, volume_renewal
 from manager.deployments.contents import DeploymentContents, matches_task_spec, spec_image
 from manager.orchestrator import dependencies, service_conflicts, update
 from manager.orchestrator.cron_jobs import start_next_run
@@ -54,7 +54,7 @@ def plan_steps(
     old = {one.spec.name: one for one in stack_objects(view, stack.name, Service)}
     complete = {spec.name: spec for spec in stack.services}
     specs = [complete[spec.name] for spec in asked.services]
-    differs = [part for part in parts if part.action != "keep"]
+    differs = dependent_restarts.effective_changes(parts)
     changed = {part.name for part in differs if part.kind == "service"}
     renewed = {
         spec.name: volumes

@@ -65,6 +65,7 @@ from manager.deployments import (
     removed_stacks,
     replica_counts,
     service_order,
+    untried_deployments,
     variable_losses,
     version_changes,
     volume_renewal,
@@ -387,7 +388,7 @@ class Deployments:
         keep_scale = replica_counts.services_keeping_scale(tx, spec.name, unnumbered)
         spec = replica_counts.with_current_replicas(tx, spec, keep_scale)
         parts = self._rehearse(tx, spec, prune=request.prune)
-        if any(part.action != "keep" for part in parts) and not request.only_variables:
+        if dependent_restarts.effective_changes(parts) and not request.only_variables:
             for part in parts:
                 if (part.kind, part.action) == ("service", "keep"):
                     deployment_steps.rerun_job(tx, tx.find(Service, name=part.name)[0], tx.now)
@@ -500,7 +501,7 @@ class Deployments:
         """Store the successor of the `earlier` deployments, and apply its first steps."""
         spec, wanted, parts, stack, unnumbered, keep_scale = rehearsal
         now = self._clock.now()
-        latest = next(iter(earlier), None)
+        latest = untried_deployments.overtake(tx, earlier[0]) if earlier else None
         steps = deployment_steps.plan_steps(
             tx,
             spec,

@@ -1,6 +1,6 @@
 """Stops and starts the services of a stack.
 
-Only `Service.stopped_at` is written, for all services at once. The orchestrator keeps the order.
+`Service.stopped_at` is written for all services at once. The orchestrator keeps the order.
 """
 
 from collections.abc import Sequence
@@ -15,20 +15,25 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.stack import StackSpec
 from common.model.task import Task
+from manager.deployments import untried_deployments
 from manager.deployments.deployer import DeploymentWriter
 from manager.deployments.one_off_jobs import check_no_conflicting_run
+from manager.deployments.service_order import is_one_time_job
+from manager.orchestrator import update
 from manager.orchestrator.dependencies import dependency_names
-from manager.orchestrator.reconcile_state import node_is_down
+from manager.orchestrator.reconcile_state import node_is_down, should_run, slot_key
 from manager.queries.lookup import not_found
 from manager.queries.nodes import hostname_or_id
 from manager.queries.stacks import stack_names, stack_objects
 from manager.store.node_version_checks import check_manager_releases
 from manager.store.store import Store, Tx, View
+from manager.verdicts import progress
 from manager.verdicts.failure_tracker import RolloutFailure
 
 
 class AffectedServices(Model, frozen=True, kw_only=True):
-    services: tuple[str, ...]  # ids; also of those that were already stopped, or started
+    services: tuple[str, ...]  # the ids to wait for, including those that needed no change
+    deployment: int = 0  # the number of a stored deployment that runs with this start
     warnings: tuple[str, ...] = ()
 
 
@@ -59,7 +64,11 @@ class StackStops:
         def write(tx: Tx) -> AffectedServices:
             view = self._store.visible_view(tx)
             chosen = _with_dependencies(view, stack, _choose(view, stack, names))
-            return AffectedServices(services=tuple(start_service(tx, each).id for each in chosen))
+            number = untried_deployments.resume(tx, stack, {service.id for service in chosen})
+            started = [start_service(tx, service) for service in chosen]
+            for service in started:
+                _revive_failed_tasks(tx, service)
+            return replace(_describe_start(tx, started), deployment=number)
 
         return await self._store.update(write)
 
@@ -116,6 +125,43 @@ def start_service(tx: Tx, service: Service) -> Service:
     started = replace(service, stopped_at=None, job_status=status)
     check_no_conflicting_run(tx, service, started)
     return tx.put(started)
+
+
+def _revive_failed_tasks(tx: Tx, service: Service) -> None:
+    """Treat the tasks that the restart policy gave up on as stopped, so that they start again."""
+    if service.spec.mode.is_job:
+        return
+    tasks = tx.find(Task, service_id=service.id)
+    filled = {slot_key(task) for task in tasks if should_run(task)}
+    for task in progress.tasks_not_restarted(tasks):
+        if slot_key(task) not in filled and progress.is_exit_a_failure(service, task):
+            check_no_conflicting_run(tx, service, service)
+            tx.put(replace(task, was_stopped=True))
+
+
+def _describe_start(tx: Tx, started: Sequence[Service]) -> AffectedServices:
+    """An earlier release that has failed gets a warning, because the start can still succeed."""
+    ids, warnings = [], []
+    needed = {name for service in started for name in dependency_names(service.spec)}
+    has_other_goal = any(
+        not service.spec.mode.is_job and service.spec.name.lower() not in needed
+        for service in started
+    )
+    for service in started:
+        name = service.spec.name
+        if has_other_goal and _is_failed_job(tx, service):
+            warnings.append(f"{name} has failed, and does not run again; see: shoal why {name}")
+            continue
+        ids.append(service.id)
+        if update.is_paused(service):
+            warnings.append(f"the update of {name} is still paused; see: shoal why {name}")
+    return AffectedServices(services=tuple(ids), warnings=tuple(warnings))
+
+
+def _is_failed_job(tx: Tx, service: Service) -> bool:
+    if not is_one_time_job(service.spec):
+        return False
+    return progress.evaluate_service(tx, service, tx.now).state is progress.ProgressState.FAILED
 
 
 def _choose(view: View, stack: str, names: Sequence[str]) -> list[Service]:

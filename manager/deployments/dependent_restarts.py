@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from common.compose.stack_labels import restart_triggers
+from common.compose.stack_labels import RESTART_WITH, restart_triggers
 from common.model.node import Node
-from common.model.service import Service
+from common.model.service import Service, ServiceSpec
 from common.model.stack import StackObjectChange
 from common.model.task import Task
 from manager.deployments import contents, history
@@ -56,6 +56,22 @@ def with_restarts(
         )
 
     return tuple(map(extend, parts))
+
+
+def effective_changes(parts: Sequence[StackObjectChange]) -> list[StackObjectChange]:
+    """Return the changes for which one-time services run.
+
+    A stack from before 0.8.0 gains the label for restarts without any change of its files.
+    """
+    return [part for part in parts if part.action != "keep" and part.changed != (RESTART_WITH,)]
+
+
+def without_label_on_job(spec: ServiceSpec) -> ServiceSpec:
+    """A job never restarts with a dependency, and a new label would make it run again."""
+    if not spec.mode.is_job:
+        return spec
+    labels = {name: value for name, value in spec.labels.items() if name != RESTART_WITH}
+    return replace(spec, labels=labels)
 
 
 def _is_replaced(view: View, old: Service, new: Service) -> bool:

@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from common.compose.stack_labels import RESTART_WITH
 from common.errors import Invalid
 from common.model.caller_context import non_admin_caller
 from common.model.deployment import FAILED, SUCCEEDED, Deployment
@@ -256,6 +257,7 @@ def _has_same_specs(one: Deployment, other: Deployment) -> bool:
 
 
 def _services(stack: StackSpec, scaled: Collection[str]) -> list[ServiceSpec]:
-    """Blank the digest of the sources: checkouts that differ can build the same image."""
-    specs = (replace(spec, labels={**spec.labels, SOURCES: ""}) for spec in stack.services)
+    """Blank the labels that can differ between deployments of the same code."""
+    blank = {SOURCES: "", RESTART_WITH: ""}
+    specs = (replace(spec, labels=spec.labels | blank) for spec in stack.services)
     return [replace(spec, mode=ServiceMode()) if spec.name in scaled else spec for spec in specs]

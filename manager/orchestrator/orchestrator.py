@@ -430,6 +430,9 @@ class Orchestrator:
             if is_overdue or has_booted or has_found_node or (task.leaving and not old.leaving):
                 self._dirty[task.service_id] = None
                 self._note(task)
+            if task.was_stopped and not old.was_stopped:  # `stack start` has revived its slot
+                self._dirty[task.service_id] = None
+                self._trackers.pop(task.service_id, None)
             has_other_volumes = task.status.anonymous_volumes != old.status.anonymous_volumes
             has_other_volumes |= task.status.unwritten_volumes != old.status.unwritten_volumes
             if task.status.image_env != old.status.image_env or (has_other_volumes and task.stack):

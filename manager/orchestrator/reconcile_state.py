@@ -408,6 +408,8 @@ def fill_slot(
 ) -> None:
     """Plan a task for an empty slot. It waits for old tasks of the slot that still run."""
     tasks = slot.tasks if slot is not None else ()
+    if (served := _stopped_old_task(context, tasks)) is not None:
+        tasks = (served,)
     context = context.for_replacement(
         next((task for task in reversed(tasks) if not has_exited(task)), None)
     )
@@ -415,8 +417,15 @@ def fill_slot(
     task = add_task(
         context, task_plan, key, TaskState.READY if waits else target_task_state(context.service)
     )
-    # Tasks that have failed beside the stopped one, as in a paused update, are passed over.
     last = next((old for old in reversed(tasks) if old.was_stopped or not has_exited(old)), None)
     if last is not None and last.was_stopped:
         is_changed = is_task_outdated(context.service, last, context.node(last.node_id))
         task_plan.put(replace(task, resumes=not is_changed))
+
+
+def _stopped_old_task(context: ServiceContext, tasks: Sequence[Task]) -> Task | None:
+    """Return the old task that served beside the attempts of a paused update until `stack stop`."""
+    for task in reversed(tasks) if context.before is not None else ():
+        if is_task_outdated(context.service, task, context.node(task.node_id)):
+            return task if task.was_stopped else None
+    return None

@@ -567,6 +567,7 @@ def tasks_not_restarted(tasks: Sequence[Task]) -> list[Task]:
     return [
         task
         for task in latest.values()
+        if not task.was_stopped
         if job_time_limit.was_aborted(task)
         or (task.desired_state is TaskState.SHUTDOWN and has_exited(task) and _may_give_up(task))
     ]

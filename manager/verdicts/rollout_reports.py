@@ -114,7 +114,11 @@ def _of_change(
     if status is not None and status.state == "rollback_completed" and not rollback:
         changed_at = service.revisions[-1].at if service.revisions else None
         return progress.evaluate_rollback(view, service, changed_at or since)
-    found = progress.evaluate_service(view, service, now, since)
+    # `stack start` brings back the old tasks of a paused update, and has warned of that update.
+    is_restart = rollback and _was_stopped_while_paused(view, service)
+    found = progress.evaluate_service(view, service, now, since, is_restart=is_restart)
+    if is_restart and found.is_ready:
+        return found.with_state(ProgressState.READY)
     if found.is_ready and status is not None and update.has_failed_rebalance(service):
         return found.with_state(ProgressState.FAILED, status.message)
     if found.is_ready and not rollback and _lacks_new_replicas(service, found):
@@ -131,6 +135,17 @@ def _of_change(
         ]
         return dataclasses.replace(found, awaited=awaited)
     return found
+
+
+def _was_stopped_while_paused(view: View, service: Service) -> bool:
+    status = service.update_status
+    if status is None or status.state != "paused" or status.started_at is None:
+        return False
+    return any(
+        (task.was_stopped and task.updated_at >= status.started_at)
+        or (task.resumes and task.created_at >= status.started_at)
+        for task in view.find(Task, service_id=service.id)
+    )
 
 
 def _of_stopped(view: View, service: Service, *, forced: bool) -> ServiceProgress:

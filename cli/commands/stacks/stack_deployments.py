@@ -170,6 +170,13 @@ def follow_deployment(
         raise error
 
 
+def await_success(client: Client, stack: str, number: int, how: WaitOptions) -> None:
+    """Wait for the end of a running deployment. Raises CliError unless it succeeds."""
+    deployment = _wait(client, stack, number, how)
+    if output.deployment_outcome(deployment) != "succeeded":
+        raise _failure(client, stack, deployment, how)
+
+
 def _updates_to_hold(started: DeploymentStarted, how: WaitOptions) -> list[StackObjectChange]:
     """Return the updates of services whose lines wait for their results."""
     is_waiting = started["Deployment"]["State"] == "running" and not how.detach

@@ -45,15 +45,15 @@ def restart(
         raise CliError(f"{name} is a job; to run it again: shoal service update --force {name}")
     ordered = _with_dependents(chosen, chosen if no_deps else list(services.values()))
     ids = [service["ID"] for service in ordered if not (is_job(service) or _is_stopped(service))]
-    has_stopped = any(map(_is_stopped, chosen))
-    if not ids and not has_stopped:
+    stopped = tuple(service["Spec"]["Name"] for service in chosen if _is_stopped(service))
+    if not ids and not stopped:
         raise CliError(f"stack {stack} has no service to restart")
     # A dry run of each comes first, so that a refusal does not leave the stack half restarted.
-    for id in ids if len(ids) > 1 or has_stopped else ():
+    for id in ids if len(ids) > 1 or stopped else ():
         _force_update(client, id, is_dry=True)
-    if has_stopped:  # as in Compose
+    if stopped:  # as in Compose; the others may be unhealthy until their restart
         ctx = click.get_current_context()
-        ctx.invoke(start, detach=detach, quiet=quiet, stack=stack, names=names)
+        ctx.invoke(start, detach=detach, quiet=quiet, stack=stack, names=stopped)
     for id in ids:
         _force_update(client, id, is_dry=False)
     if ids and not detach:

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import click
 
 from cli.client.client import Client
+from cli.commands.stacks.stack_deployments import WaitOptions, await_success
 from cli.flags.option_groups import combine_options
 from cli.output import format as fmt
 from cli.output.command_helpers import pass_client
@@ -30,7 +31,7 @@ def stop(client: Client, detach: bool, quiet: bool, stack: str, names: tuple[str
     and routes show the maintenance page until `stack start` or `stack deploy` (default: all
     services).
     """
-    _request(client, f"/shoal/stacks/{stack}/stop", names, detach=detach, quiet=quiet)
+    _request(client, stack, "stop", names, detach=detach, quiet=quiet)
 
 
 @click.command()
@@ -41,12 +42,18 @@ def start(client: Client, detach: bool, quiet: bool, stack: str, names: tuple[st
 
     One-time services that are done, such as migrations, do not run again (default: all services).
     """
-    _request(client, f"/shoal/stacks/{stack}/start", names, detach=detach, quiet=quiet)
+    _request(client, stack, "start", names, detach=detach, quiet=quiet)
 
 
-def _request(client: Client, path: str, names: Sequence[str], *, detach: bool, quiet: bool) -> None:
+def _request(
+    client: Client, stack: str, verb: str, names: Sequence[str], *, detach: bool, quiet: bool
+) -> None:
+    path = f"/shoal/stacks/{stack}/{verb}"
     answer = ask_leader(client, lambda: client.post(path, {"Services": names}), has_answered=False)
     fmt.show_warnings(answer)
+    if (number := answer.get("Deployment")) and not detach:
+        how = WaitOptions(detach=False, timeout=0, quiet=quiet, verbose=False, as_json=False)
+        await_success(client, stack, number, how)
     if answer["Services"] and not detach:
         # With `rollback`, an update that has failed earlier does not count against this command.
         report = wait_deployed(client, answer["Services"], timeout_s=0, quiet=quiet, rollback=True)

@@ -5,6 +5,10 @@ import signal
 
 import pytest
 
+from common.compose.stack_labels import RESTART_WITH
+from common.model.cluster import Cluster
+from common.model.service import Service
+from common.release_versions import FLOOR
 from manager.store.release_gates import GATES, Gate
 from tests.sim.cluster.steps import (
     JOB,
@@ -201,3 +205,28 @@ async def test_a_restart_outlasts_a_failed_deployment_and_needs_new_tasks_of_the
         await cluster.shoal("stack stop shop app")
         assert await started_by(cluster, cluster.shoal("stack restart shop db")) == ["db"]
         assert await started_by(cluster, cluster.shoal("stack restart shop app")) == ["app"]
+
+
+async def test_a_new_label_for_restarts_runs_no_migration_and_is_no_step_for_a_rollback():
+    def project(image):
+        db = {"my.db": {"condition": "service_started", "restart": True}}
+        return {
+            "my.db": {"image": "db:1"},
+            "migrate": {"image": "migrate:1", "depends_on": db},
+            "app": {"image": image, "depends_on": db | MIGRATED, "links": ["my.db"]},
+        }
+
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("migrate:1", JOB)
+        await cluster.shoal("swarm update --upgrade hold")
+        await cluster.manager.store.update(lambda tx: tx.change(tx.find(Cluster)[0], release=FLOOR))
+        for image in ("web:1", "web:2"):
+            await deploy(cluster, "shop", project(image))
+        assert all(RESTART_WITH not in app.spec.labels for app in cluster.view().find(Service))
+        await cluster.shoal("swarm update --upgrade finish")
+        await cluster.until(lambda: cluster.view().find(Cluster)[0].release != FLOOR, 30)
+        assert not await started_by(cluster, deploy(cluster, "shop", project("web:2")))
+        restart = cluster.shoal("stack restart shop my.db")
+        assert await started_by(cluster, restart) == ["my-db", "app"]
+        await cluster.shoal("stack rollback shop")
+        assert only_process(cluster, "shop_app").image == "web:1"

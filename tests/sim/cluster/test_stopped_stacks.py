@@ -108,6 +108,9 @@ async def test_only_a_deployment_from_a_checkout_starts_a_stack():
         await cluster.shoal("stack start shop web")
         assert names(started) == ["db", "migrate", "web"]
         assert started[2].env["KEY"] == "new"
+        assert {row["State"] for row in await json_rows(cluster, "stack history shop")} == {
+            "succeeded"
+        }
         assert started[2].started_s >= started[1].ended_s
 
         await cluster.shoal("service scale shop_web=0")
@@ -241,3 +244,61 @@ async def test_a_stopped_stack_can_be_rolled_back_moved_and_removed():
         await cluster.shoal("stack stop shop")
         await cluster.shoal("stack rm --volumes --yes shop")
         await cluster.until(lambda: "shop_db" not in services(cluster))
+
+
+@pytest.mark.release_check
+async def test_the_start_decides_the_outcome_of_a_stored_deployment():
+    async def states():
+        return {
+            row["Number"]: row["State"] for row in await json_rows(cluster, "stack history shop")
+        }
+
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("job:bad", Program(exits_after_s=1, exit_code=1))
+        await deploy_shop(cluster, migrate=SHOP["migrate"] | {"image": "job:${TAG:-latest}"})
+        await cluster.shoal("stack stop shop")
+        await cluster.shoal("stack env set shop TAG=bad")
+        await cluster.shoal("stack env set shop KEY=new")
+        await output_of(cluster, "stack start shop", code=1, caller=deploy_role("shop"))
+        assert await states() == {1: "succeeded", 2: "overtaken", 3: "failed"}
+        assert "has not succeeded" in await output_of(cluster, "stack rollback --to 2 shop", code=1)
+        await cluster.shoal("stack rollback --accept-losses shop")
+        assert only_process(cluster, "shop_web").env["KEY"] == "old"
+
+
+@pytest.mark.parametrize(
+    "scale", [{"replicas": 2}, pytest.param({"mode": "global"}, marks=pytest.mark.release_check)]
+)
+async def test_start_revives_what_the_restart_policy_gave_up_on(scale):
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("job:latest", JOB)
+        app = {"image": "app", "restart": "no", "deploy": scale}
+        await deploy(cluster, "shop", {"app": app, "setup": {"image": "job", "restart": "no"}})
+        files = write_own_files(cluster)
+        for commands in (["stop", "start"], ["start"]):
+            crashed, *others = running(cluster)
+            crashed.exit(1)
+            await cluster.settle()
+            for command in commands:
+                await cluster.shoal(f"stack {command} shop", caller=deploy_role("shop"))
+            assert own_files(cluster) == files
+        assert all(other in running(cluster) for other in others)
+        assert task_states(cluster, "shop_setup") == ["complete"]
+
+
+@pytest.mark.release_check
+@pytest.mark.parametrize(
+    ("broken", "restart"), [("migrate", "always"), ("web", "always"), ("web", "no")]
+)
+async def test_start_after_a_failed_release_brings_back_what_ran(broken, restart):
+    shop = SHOP | {"web": SHOP["web"] | {"restart": restart}}
+    async with simulated_cluster() as cluster:
+        await deploy_shop(cluster, **shop)
+        files = write_own_files(cluster)
+        cluster.registry.push("bad:latest", Program(exits_after_s=0.5, exit_code=1, ports=()))
+        release = shop | {broken: shop[broken] | {"image": "bad"}}
+        await deploy(cluster, "shop", release, volumes=["data"], code=1)
+        await cluster.shoal("stack stop shop")
+        assert f"shoal why shop_{broken}" in await output_of(cluster, "stack start shop")
+        await asyncio.sleep(20)
+        assert own_files(cluster) == files
