@@ -20,6 +20,8 @@ from cli.flags.resolve_image import Pinned, Spec
 from common.compose.swarm_ignored_keys import DeployedStack, container_spec
 from common.volumes.service_kind import ServiceRole, classify_json
 
+IMAGE_ID = "com.docker.compose.image"  # a container's label; see local_images.py
+
 
 class ImageReport(NamedTuple):
     """What the user should know about the images of a deployment."""
@@ -153,6 +155,9 @@ def keep_image(spec: Spec, before: Spec) -> None:
     # Those of the file, from `platform:`, count unless a lookup has replaced them.
     is_pinned = "@" in _image(before)
     resolve_image.set_image(spec["TaskTemplate"], _image(before), platforms if is_pinned else None)
+    if image_id := (container_spec(before).get("Labels") or {}).get(IMAGE_ID):
+        container = container_spec(spec)
+        container["Labels"] = {IMAGE_ID: image_id} | (container.get("Labels") or {})
 
 
 def _newer_image_notes(spec: Spec, before: Spec, answer: Pinned | CliError) -> list[str]:

@@ -14,7 +14,7 @@ from cli.commands.stacks import stack_env_checks
 from cli.commands.stacks.stack_mount_paths import show_mount_decisions
 from cli.deploy import checkout_losses, kept_variables, named_services, pipeline, promotion
 from cli.deploy.checkout import Checkout, check_reset_variable, read_alone, read_checkout
-from cli.deploy.local_images import check_local_images
+from cli.deploy.local_images import follow_local_images
 from cli.deploy.partial_stack import narrow_stack
 from cli.deploy.remembered_options import GivenOptions
 from cli.deploy.running_deployment import offer_to_wait
@@ -158,7 +158,7 @@ def load_stack(
         images = pin_stack_images(
             client, stack.pulled, deployed, options.resolve_image, stack.pull_policies
         )
-        local = check_local_images(client, stack.pulled, deployed, stack.pull_policies)
+        local = follow_local_images(client, stack.pulled, deployed, stack.pull_policies)
         images.notes.extend(local.notes)
         images.warnings.extend(local.warnings)
     else:

@@ -408,18 +408,21 @@ def test_a_rebuild_after_no_cache_gives_the_same_image(
 
 
 @pytest.mark.release_check
-def test_a_new_image_under_the_deployed_name_is_named_with_its_remedy(project: Project) -> None:
+def test_a_new_image_under_the_deployed_name_is_taken_with_a_way_back(project: Project) -> None:
     text = COMPOSE.replace("build: web", "image: own\n    pull_policy: never")
     project.write("compose.yaml", text.replace("role==worker", f"hostname=={project.via.name}"))
     project.shoal("build", "-t", "own", "web")
     project.shoal("stack", "deploy", project.name)
     project.write("web/source.txt", "second\n")
     project.shoal("build", "-t", "own", "web")
-    [warning] = [line for line in project.deploy().splitlines() if "no longer own" in line]
-    project.shoal(*warning.partition(": shoal ")[2].split())
-    script = "read line </program; echo $line"
-    assert "second" in project.shoal("stack", "exec", project.name, "web", "/bin/sh", "-c", script)
-    assert "no longer own" not in project.deploy()
+    [note] = [line for line in project.deploy().splitlines() if "new image named own" in line]
+    project.shoal("stack", "deploy", project.name)  # waits for the detached one
+    read = ("stack", "exec", project.name, "web", "/bin/sh", "-c", "read x </program; echo $x")
+    assert "second" in project.shoal(*read)
+    assert "Nothing differs" in project.deploy()
+    project.shoal(*note.partition(": shoal ")[2].split())
+    project.shoal("stack", "deploy", project.name)
+    assert "second" not in project.shoal(*read)
 
 
 def test_a_build_that_fails_or_is_cancelled_changes_nothing(project: Project) -> None:

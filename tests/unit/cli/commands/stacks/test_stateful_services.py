@@ -556,12 +556,50 @@ def test_a_plan_says_how_to_take_a_new_image_of_the_same_name(team, monkeypatch,
     containers = [{"Image": image, "ImageID": "sha256:1"} for image in listed]
 
     def with_containers(method, path, *more, **named):
+        if path == "/info":
+            return {"Name": "m1", "Swarm": {"NodeID": "m1", "Nodes": 2}}
         return containers if path == "/containers/json" else call(method, path, *more, **named)
 
     monkeypatch.setattr(team, "call", with_containers)
     write(team, "web:1", pull_policy="never")
     assert "update --force" not in team.run("stack deploy")
     assert ("update --force" in team.run("stack plan")) is advises
+
+
+@pytest.mark.parametrize(
+    ("image", "nodes", "constraints", "is_taken"),
+    [
+        ("web:1", 1, [], True),
+        ("web:1", 2, ["node.hostname == m1"], True),
+        ("web:1", 2, [], False),
+        ("postgres:17", 1, [], False),
+    ],
+)
+def test_a_new_image_of_the_same_name_is_taken_once_on_the_only_possible_node(
+    team, monkeypatch, image, nodes, constraints, is_taken
+):
+    call = team.call
+    answers = {
+        "/containers/json": [{"Image": "sha256:1", "ImageID": "sha256:1"}],
+        f"/images/{image}/json": {"Id": "sha256:2"},
+        "/info": {"Name": "m1", "Swarm": {"NodeID": "m1", "Nodes": nodes}},
+    }
+
+    def with_engine(method, path, *more, **named):
+        return answers.get(path) or call(method, path, *more, **named)
+
+    monkeypatch.setattr(team, "call", with_engine)
+    deploy = {"placement": {"constraints": constraints}}
+    write(team, image, pull_policy="never", volumes=[], deploy=deploy)
+    team.run("stack deploy")
+    first = database(team).spec.task_template
+    assert ("update --force" in team.run("stack deploy")) is not is_taken
+    second = database(team).spec.task_template
+    assert (second != first) is is_taken
+    answers["/containers/json"] = [{"Image": image, "ImageID": "sha256:2"}]
+    for command in ("stack deploy", "stack env set s UNUSED=1"):
+        team.run(command)
+        assert database(team).spec.task_template == second
 
 
 def test_pull_policy_is_read_from_the_file(team, monkeypatch):
