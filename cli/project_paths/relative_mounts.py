@@ -69,6 +69,8 @@ _CODE = ".css .html .js .lua .php .py .rb .sh .sql .template .tmpl .txt"
 _OTHER = ".crt .db .env .key .log .pem .sock .sqlite .sqlite3 /Caddyfile htpasswd"
 _STATE = ".db .log .sqlite .sqlite3 acme.json /data.json /db.json /state.json"
 _SAVED = ".cfg .csv .env .ini .json .php .properties .toml .txt .xml .yaml .yml"
+_DATA = ".bin .csv .dat .data .json .jsonl .ndjson .out .state .tsv .txt"
+_NEVER_WRITTEN = "Caddyfile htpasswd requirements.txt robots.txt"
 _SCRIPTS_AND_KEYS = ".sh .bash .py .rb .crt .key .pem keyfile entrypoint"
 
 
@@ -137,7 +139,7 @@ def may_fill_empty_file(uses: Sequence[RelativeMount]) -> bool:
     A volume would tie several tasks to one node, so these keep their copies.
     """
     target = PurePosixPath(uses[0].mount["Target"])
-    is_data = target.suffix in (".txt", ".json") or not is_named_like_file(str(target))
+    is_data = target.suffix in ("", *_DATA.split()) and target.name not in _NEVER_WRITTEN.split()
     is_setting = target.name.startswith(".") or not {"etc", "secrets"}.isdisjoint(target.parts)
     return is_data and not is_setting and _has_single_task(uses)
 

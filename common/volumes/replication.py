@@ -19,8 +19,11 @@ def is_replicating(service: str, container: ContainerSpec, database: DatabaseKin
     signs = [sign for kind in kinds for sign in kind.replication_signs.split()]
     prefixes = [""] if database is None else database.variable_prefixes.lower().split()
     texts = [container.image, *container.command, *container.args]
+    in_command = re.findall(r"\$\{?(\w+)", " ".join(texts).lower())
     for entry in map(str.lower, container.env):
         name, _, value = entry.partition("=")
+        if name in in_command and value.startswith("-"):  # a shell fills these options in
+            texts.append(value)
         is_own_host = name.endswith("_host") and f"_{service.lower()}".endswith(f"_{value}")
         if value in _OFF or is_own_host or not entry.startswith((*prefixes, *signs)):
             continue

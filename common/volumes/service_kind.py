@@ -251,7 +251,8 @@ def _by_image(container: ContainerSpec, image: ImageSettings | None) -> Database
     database = image_database(container.image)
     if not uses_default_command(container):
         is_start = database is not None and container.args[0] in database.subcommands.split()
-        is_start |= database is REDIS and container.args[0].endswith(".conf")
+        if database is REDIS and container.args[0].endswith(".conf"):
+            is_start = "--sentinel" not in container.args
         return database if is_start else None
     if database is None and image is not None:
         return server_commands.database_of(image.variables.get(PROGRAM, ""))

@@ -37,6 +37,11 @@ def test_both_rules_know_a_key(name: str) -> None:
     assert not is_plain_setting(name, ["casper"])
 
 
+@pytest.mark.parametrize("name", ["MONGOHOST", "FTPPASS", "JWTKEY", "BASICAUTH", "LDAPHOSTNAME"])
+def test_any_word_may_be_joined_to_that_of_a_key(name: str) -> None:
+    assert not is_plain_setting(name, ["localhost"])
+
+
 @pytest.mark.parametrize("name", ["GHOST_THEME", "AUTHOR", "KEYBOARD", "COMPASS"])
 def test_a_part_of_a_word_is_no_key(name: str) -> None:
     assert not may_protect(name)

@@ -276,3 +276,7 @@ def test_the_client_of_influxdb_3_is_no_database():
 
 def test_a_file_of_settings_as_the_command_starts_valkey():
     assert kind("/etc/valkey.conf", "valkey/valkey:8").database is REDIS
+
+
+def test_a_sentinel_with_a_file_of_settings_is_no_database():
+    assert not kind("/etc/sentinel.conf --sentinel", "redis:7").is_stateful

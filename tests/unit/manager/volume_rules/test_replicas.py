@@ -230,6 +230,8 @@ async def test_other_new_servers_start(disks: Disks, mount, image, labels) -> No
         ("postgres:17", ROWS.target, "", "POSTGRES_MASTER_HOST=main", False),
         ("mariadb:11", "/var/lib/mysql", "--wsrep-on=OFF", "", True),
         ("mongo:8", "/data/db", "", "MONGODB_EXTRA_FLAGS=--replSet=rs0", False),
+        ("mongo:8", "/data/db", "mongod $EXTRA", "EXTRA=--replSet=rs0", False),
+        ("mongo:8", "/data/db", "mongod $EXTRAS", "EXTRA=--replSet=rs0", True),
     ],
 )
 async def test_caches_and_servers_that_copy_their_data_are_scaled(
