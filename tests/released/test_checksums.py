@@ -6,7 +6,6 @@ from pathlib import Path
 from lab import release
 
 HERE = Path(__file__).parent
-AWAITING_SCRIPTS = {"0.7.0"}  # Remove a release here when its directory is added.
 
 
 def test_no_script_is_edited_deleted_or_unlisted() -> None:
@@ -22,4 +21,4 @@ def test_no_script_is_edited_deleted_or_unlisted() -> None:
 def test_each_release_since_the_first_scripts_has_some() -> None:
     versions = list(release.COMMITS)
     directories = {path.parent.name for path in HERE.glob("*/*.sh")}
-    assert directories == set(versions[versions.index("0.5.0") :]) - AWAITING_SCRIPTS
+    assert directories == set(versions[versions.index("0.5.0") :])
