@@ -46,9 +46,16 @@ def may_be_cache(labels: Mapping[str, str], container: ContainerSpec | None) -> 
     return find_persistence(labels, container) is Persistence.DEFAULT
 
 
-def may_set_dump_aside(labels: Mapping[str, str], container: ContainerSpec) -> bool:
-    """Say whether this is a Redis that rather starts empty than fails on a dump that is too new."""
-    return find_persistence(labels, container) in (Persistence.DEFAULT, Persistence.POSSIBLE)
+def may_set_dump_aside(labels: Mapping[str, str], container: ContainerSpec, writer: str) -> bool:
+    """Say whether this Redis starts empty if it cannot read a dump of the program `writer`.
+
+    One that was told to save does so only if its tag shows the way back within one program.
+    """
+    persistence = find_persistence(labels, container)
+    if persistence is not Persistence.REQUESTED:
+        return persistence is not None
+    program, _ = tag_version(container.image)
+    return bool(program) and program == writer and labels.get(STATEFUL, "").strip() != "on"
 
 
 def tag_version(image: str) -> tuple[str, tuple[int, ...]]:

@@ -91,7 +91,8 @@ def movable_tasks(view: View, service: Service) -> list[Task]:
     ]
     if any(is_task_outdated(service, task, view.get(Node, task.node_id)) for task in tasks):
         return []
-    if has_volumes(service) and sharing.service_policy(view, service) == HOME:
+    may_have_home = has_volumes(service) or service.anonymous_volumes  # even if unwritten
+    if may_have_home and sharing.service_policy(view, service) == HOME:
         tasks = [task for task in tasks if not sharing.pinned_volumes(view, service, task.slot)]
     spec = service.spec.task_template
     return [replace(task, spec=spec) for task in tasks if task.status.state is TaskState.RUNNING]

@@ -30,19 +30,24 @@ def has_stale_dump(view: View, task: Task, node_id: str) -> bool:
 
 
 def downgrade_warnings(service: Service) -> list[str]:
-    """Warn if the tags show that Redis goes back to a version that may not read its dump."""
+    """Warn if the new tag of Redis names a version that may not read its dump."""
     new = service.spec.task_template.container_spec
     old = service.previous_spec.task_template.container_spec if service.previous_spec else None
     is_over = service.update_status is not None and "completed" in service.update_status.state
-    if not (new and old) or is_over or not may_set_dump_aside(service.spec.labels, new):
+    if not (new and old) or is_over:
         return []
-    versions = zip(tag_version(new.image)[1], tag_version(old.image)[1], strict=False)
+    program, version = tag_version(new.image)
+    writer, old_version = tag_version(old.image)
+    if not program or not may_set_dump_aside(service.spec.labels, new, writer or program):
+        return []
+    versions = zip(version, old_version, strict=False)
     is_older = next((now < before for now, before in versions if now != before), False)
+    change = "goes back to an older version" if program == writer else "gets another version"
     return [
-        f"{service.spec.name} goes back to an older version; if that cannot read its dump, it "
+        f"{service.spec.name} {change}; if that cannot read its dump, it "
         f"starts empty, and the dump stays in volume {volume.name} as set-aside-TASK.rdb"
         for volume in service.anonymous_volumes
-        if is_older and volume.is_mounted
+        if volume.is_mounted and (is_older or program != writer)
     ]
 
 

@@ -364,7 +364,7 @@ class EngineExecutor:
         await task_journals.keep_from_predecessors(self._engine, task, created)
         if not task.has_stale_dump:
             await inherited_files.take_over(self._engine, task, created)
-        await redis_dumps.set_aside_unusable(task, created)
+        await redis_dumps.set_aside_unusable(self._engine, task, created)
         await self.keep_volumes(task)
         container_id = await self._filled(task)
         kept_files: list[str] = []

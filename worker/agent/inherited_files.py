@@ -126,7 +126,7 @@ async def _follow_image(
     volumes = engine.kept_volumes
     await volumes.prepare(container, point, follows_image=True)
     # Release 0.7.0 left a volume unused while the image had code there. Its code must not return.
-    last = next((other for other in _earlier_containers(engine, task) if other.has_run), None)
+    last = next((other for other in earlier_containers(engine, task) if other.has_run), None)
     was_unused = last is not None and anonymous_volumes.is_renewed(_mount_at(last, point))
     if was_unused and not point.anonymous and await volumes.hides_image(container, point):
         name = await volumes.set_aside(container, point)
@@ -139,7 +139,7 @@ async def _take_own_files(engine: "Engine", task: Task, container: Container) ->
     try:
         earlier = [
             other
-            for other in _earlier_containers(engine, task)
+            for other in earlier_containers(engine, task)
             if other.has_run or await engine.handover.has_inherited(other)
         ]
         if not earlier or any(other.has_process for other in earlier):
@@ -166,7 +166,7 @@ def _placeholders(restarted: Container, earlier: list[Container]) -> Placeholder
     return Placeholders(files, mount_targets(restarted.record), {SOCKET: TARGET})
 
 
-def _earlier_containers(engine: "Engine", task: Task) -> list[Container]:
+def earlier_containers(engine: "Engine", task: Task) -> list[Container]:
     """Return the other containers of the task's slot, the latest first."""
     slot = str(task.slot or task.node_id)
     found = [
@@ -196,7 +196,7 @@ def anonymous_points(container: Container) -> list[MountPoint]:
 
 def _earlier_name(engine: "Engine", task: Task, path: str) -> str:
     """Return the volume that the slot has had at `path`, of which the leader may not know."""
-    last = next((one for one in _earlier_containers(engine, task) if one.has_run), None)
+    last = next((one for one in earlier_containers(engine, task) if one.has_run), None)
     return reported_volumes(last).get(path, "") if last else ""
 
 
@@ -210,7 +210,7 @@ def _new_name(engine: "Engine", task: Task, path: str) -> str:
     if volume is None:
         return name
     is_own = volume.labels.get(STACK) == task.stack and volume.is_plain_directory
-    own = {container.name for container in _earlier_containers(engine, task)}
+    own = {container.name for container in earlier_containers(engine, task)}
     return name if is_own and own.issuperset(engine.references.running_with_volume(name)) else ""
 
 

@@ -1,22 +1,34 @@
-"""Renames the dump in an anonymous volume of Redis if it is stale, or too new for the server."""
+"""Renames the dump of a Redis without a named volume if it is stale, or too new for the server."""
 
+import contextlib
 import logging
 import os
 import re
 from collections.abc import Iterable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
+from common.asyncio_tasks import run_in_thread_shielded
 from common.disk import atomic_files
 from common.errors import ShoalError, describe_error
 from common.model.task import Task
-from common.volumes.redis_persistence import may_set_dump_aside, tag_version
+from common.volumes.redis_persistence import (
+    find_persistence,
+    may_be_cache,
+    may_set_dump_aside,
+    tag_version,
+)
 from worker.agent import container_config, inherited_files
 from worker.engine.model.container import Container
+
+if TYPE_CHECKING:
+    from worker.engine.engine import Engine
 
 log = logging.getLogger(__name__)
 
 _DUMP = "dump.rdb"
+_AOF = "appendonlydir"
+_DATA = "data"  # the working directory of the official images, of which newer ones have no VOLUME
 _HEADER_BYTES = 64
 # The format's number, and the first auxiliary field, which has the version of the writer
 _HEADER = re.compile(rb"(?:REDIS|VALKEY)(\d{3,4})\xfa.(redis|valkey)-ver.(\d+)\.(\d+)", re.DOTALL)
@@ -41,28 +53,64 @@ def is_too_new(header: bytes, image: str, image_env: Iterable[str]) -> bool:
     return writer[: len(version)] > version
 
 
-async def set_aside_unusable(task: Task, container: Container) -> None:
+async def set_aside_unusable(engine: "Engine", task: Task, container: Container) -> None:
     """Let the new `container` start without a dump that it must not load. Raises ShoalError."""
     if not task.health_rule or container.has_run:
         return
-    spec = container_config.container_spec(task)
-    if not may_set_dump_aside(task.service_annotations.labels, spec):
+    spec, labels = container_config.container_spec(task), task.service_annotations.labels
+    if find_persistence(labels, spec) is None:
         return
+    own = _directories(engine, container)
+    earlier = inherited_files.earlier_containers(engine, task) if may_be_cache(labels, spec) else []
+    others = {path for other in earlier for path in _directories(engine, other)}.difference(own)
     # A variable of the service may be left over from another release.
     image_env = [entry for entry in container.config.env or () if entry not in spec.env]
-    for point in inherited_files.anonymous_points(container):
-        dump = Path(point.source, _DUMP)
-        header = await read_in_thread(_read_header, dump)
-        if not header or not (task.has_stale_dump or is_too_new(header, spec.image, image_env)):
-            continue
-        name = f"set-aside-{task.id}.rdb"
-        try:
-            await run_in_thread_shielded(_rename, dump, name)
-        except OSError as error:
-            reason = describe_error(error)
-            raise ShoalError(f"cannot rename {_DUMP} in volume {point.name}: {reason}") from error
-        why = "is outdated" if task.has_stale_dump else "is from a later version"
-        log.warning("task %s: its dump %s, and is now %s in %s", task.name, why, name, point.name)
+
+    def is_unreadable(header: bytes) -> bool:
+        dump = _HEADER.match(header)
+        is_allowed = dump is not None and may_set_dump_aside(labels, spec, dump[2].decode())
+        return is_allowed and is_too_new(header, spec.image, image_env)
+
+    def set_aside() -> None:
+        last_save = max((info.st_mtime_ns for info in map(_dump_info, others) if info), default=0)
+        for directory in own:
+            info = _dump_info(directory)
+            # By its time of change, a dump that the user has restored counts as new.
+            is_stale = task.has_stale_dump or (info is not None and info.st_ctime_ns < last_save)
+            why = "is outdated" if is_stale else "is from a later version"
+            for path, header in _saved_files(directory).items():
+                if header and (is_stale or is_unreadable(header)):
+                    name = f"set-aside-{task.id}{path.suffix}"
+                    _rename(path, name)
+                    log.warning("task %s: %s %s, and is now %s", task.name, path, why, name)
+
+    try:
+        await run_in_thread_shielded(set_aside)
+    except OSError as error:
+        raise ShoalError(f"cannot set {_DUMP} aside: {describe_error(error)}") from error
+
+
+def _directories(engine: "Engine", container: Container) -> list[Path]:
+    volumes = [Path(point.source) for point in inherited_files.anonymous_points(container)]
+    return volumes or [engine.handover.layer(container) / _DATA]
+
+
+def _dump_info(directory: Path) -> os.stat_result | None:
+    with contextlib.suppress(OSError):
+        if not directory.is_symlink():
+            return (directory / _DUMP).lstat()
+    return None
+
+
+def _saved_files(directory: Path) -> dict[Path, bytes]:
+    """Return the paths from which Redis may load its data, with the headers of their dumps."""
+    if directory.is_symlink():
+        return {}
+    headers = {directory / _DUMP: _read_header(directory / _DUMP)}
+    if not (directory / _AOF).is_symlink():
+        for base in (directory / _AOF).glob("*.base.rdb"):
+            headers[directory / _AOF] = _read_header(base)
+    return headers
 
 
 def _read_header(dump: Path) -> bytes:

@@ -33,12 +33,13 @@ from worker.engine.model.container import (
     ContainerState,
     MountPoint,
     TmpfsFile,
+    mounted_volume_names,
 )
 from worker.engine.model.container_store import ContainerStore
 from worker.engine.model.protocols import Images
 from worker.engine.network_connections import NetworkConnections
 from worker.network.model import Attachment, HostPort
-from worker.volumes.image_files.image_file_sync import ImageFiles
+from worker.volumes.image_files.image_file_sync import populate
 from worker.volumes.image_files.image_tree import ImagePath
 from worker.volumes.populate_from_image import copy_up
 from worker.volumes.volume_service import VolumeService
@@ -293,10 +294,13 @@ class ContainerCreator:
         if request.copy:
             lower = self._images.lower_dirs(image)
             async with self._volumes.populate_guard(name):
-                copied = await run_in_own_thread(partial(copy_up, lower, point.destination, path))
-                if copied and anonymous_volumes.has_kept_label(dict(request.labels)):
+                if anonymous_volumes.has_kept_label(dict(request.labels)):
                     origin = ImagePath(image, lower, point.destination)
-                    await run_in_thread_shielded(lambda: ImageFiles(path).note_copy(origin))
+                    running = (other for other in self._containers if other.has_process)
+                    is_in_use = any(name in mounted_volume_names(c.record.mounts) for c in running)
+                    await run_in_own_thread(partial(populate, path, origin, is_in_use=is_in_use))
+                else:
+                    await run_in_own_thread(partial(copy_up, lower, point.destination, path))
         return msgspec.structs.replace(point, name=name, source=str(path), driver=volume["Driver"])
 
     def _with_image(self, point: MountPoint, in_use: PinnedImagesAndVolumes) -> MountPoint:

@@ -38,6 +38,10 @@ class FileHandover:
         self._volumes = volumes
         self._find = find
 
+    def layer(self, container: Container) -> Path:
+        """Return the directory of the container's writable layer."""
+        return self._disk.directory(container.id) / "upper"
+
     async def has_inherited(self, container: Container) -> bool:
         """Say whether the container has got the writable layer of another one."""
         return await read_in_thread(_has_inherited, self._disk.directory(container.id))
@@ -47,7 +51,7 @@ class FileHandover:
     ) -> None:
         """Remove what Shoal has created from the layer that `new` is to get. Raises OSError."""
         async with _at_rest(old, new):
-            upper = self._disk.directory(old.id) / "upper"
+            upper = self.layer(old)
             lower = self._images.lower_dirs(old.image_id)
             await run_in_thread_shielded(placeholders.remove, upper, lower, paths)
 

@@ -9,6 +9,7 @@ volumes/NAME/volume.json  labels, options and driver; with a copy (`common/disk/
 volumes/NAME/mark.json    what the cluster knows of these files (`per_copy_metadata_file.py`)
 volumes/NAME/project-files.json  what deployments have written (`project_file_record.py`)
 volumes/NAME/split/       a second directory while two tasks overlap (`split_volume.py`)
+volumes/NAME/staged/      a new image's files before they replace the old (`image_file_access.py`)
 volumes/.N.creating       a new volume until it has `_data`
 volumes/.N.removing       files that are being removed
 volumes/.MOVE.incoming    a volume that is being copied from another node (`move_receiver.py`)

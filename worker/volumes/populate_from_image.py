@@ -16,12 +16,18 @@ from worker.runtime.overlayfs import create_overlay
 _RESOLVE = sc.RESOLVE_IN_ROOT | sc.RESOLVE_NO_MAGICLINKS
 
 
+def is_empty(directory: Path) -> bool:
+    """Say whether `directory` is empty, without reading all of its names."""
+    with os.scandir(directory) as entries:
+        return next(entries, None) is None
+
+
 def copy_up(layers: tuple[Path, ...], path: str, volume: Path) -> bool:
     """Copy the image's directory `path` into `volume`, if the volume is empty.
 
     Return False if the volume has files, or the image has no such directory.
     """
-    if any(volume.iterdir()):
+    if not is_empty(volume):
         return False
     root = open_image_root(layers)
     try:

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import logging
-import os
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Container, Iterable
 from functools import partial
@@ -38,6 +37,7 @@ from worker.volumes.directories import DATA, VolumeDirectories
 from worker.volumes.disk_errors import translate_disk_errors
 from worker.volumes.driver_registry import DriverRegistry
 from worker.volumes.per_copy_metadata import PerCopyMetadataStore
+from worker.volumes.populate_from_image import is_empty
 from worker.volumes.project_files import project_file_record
 from worker.volumes.validation import (
     check_new_volume,
@@ -153,7 +153,7 @@ class VolumeService:
         self._find(name)
         async with lock, self.keep_mounted((name,), _FILLER):
             others, uses = self._mounts.holders(name) - {_FILLER}, self._uses[name]
-            empty = not await run_in_own_thread(partial(os.listdir, self.path(name)))
+            empty = await run_in_own_thread(partial(is_empty, self.path(name)))
             # Mark only plain directories, because other volumes must not be emptied after a crash.
             marked = empty and self._find(name).is_plain_directory
             try:

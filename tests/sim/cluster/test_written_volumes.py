@@ -9,6 +9,7 @@ from common.model.backups import BackupPlanCreate
 from common.model.cluster import Cluster
 from common.model.service import Service
 from common.release_versions import FLOOR
+from manager.orchestrator import rebalance
 from tests.sim.cluster.steps import append_to, deploy
 from tests.support.cluster.backup_repository import BackupRepository
 from tests.support.cluster.cluster import simulated_cluster
@@ -19,6 +20,7 @@ from worker.agent.task_manager import TaskManager
 
 ROUTED = {"labels": {"shoal.route": "a.example.com:80"}}
 DUMP = "/data/dump.rdb"
+DUMP_OF_8 = b"REDIS0012\xfa\x09redis-ver\x058.0.2"
 
 
 @contextlib.asynccontextmanager
@@ -127,7 +129,7 @@ async def test_redis_returns_to_an_older_dump_only_by_choice():
 async def test_a_rollback_of_redis_sets_the_newer_dump_aside():
     async with deployed_on_worker({"image": "redis:7"}) as cluster:
         await deploy(cluster, "s", {"app": {"image": "redis:8"}})
-        app(cluster).path(DUMP).write_bytes(b"REDIS0012\xfa\x09redis-ver\x058.0.2")
+        app(cluster).path(DUMP).write_bytes(DUMP_OF_8)
         assert "set-aside" in (await cluster.shoal("stack rollback s")).output
         [dump] = app(cluster).path("/data").iterdir()
         assert dump.name.startswith("set-aside-")
@@ -203,3 +205,84 @@ async def test_a_recovery_does_not_wait_for_an_unwritten_volume(monkeypatch):
         await cluster.shoal("node recover --yes --machine-is-off w1")
         await cluster.until(lambda: nodes_of(cluster) == ["m1"])
         assert app(cluster).read("/files/upload") == "cat"
+
+
+@pytest.mark.release_check
+async def test_a_write_just_before_a_power_cut_is_named_when_the_node_returns():
+    home = {"labels": {"shoal.volumes": "home"}}
+    async with deployed_on_worker({"image": "app:1", "deploy": home}) as cluster:
+        append_to(app(cluster), "/data/app.db", "row")
+        cluster["w1"].power_off()
+        await cluster.until(lambda: "m1" in nodes_of(cluster))
+        await cluster["w1"].start()
+        await asyncio.sleep(20)
+        assert "earlier files of its volume s_app-data are on w1" in await why(cluster)
+
+
+@pytest.mark.release_check
+async def test_a_task_that_would_return_to_its_unwritten_volume_is_not_rebalanced():
+    home = {"labels": {"shoal.volumes": "home"}}
+    async with deployed_on_worker({"image": "app:1", "deploy": home}) as cluster:
+        [service] = cluster.view().find(Service)
+        assert not rebalance.movable_tasks(cluster.view(), service)
+
+
+async def test_the_old_task_keeps_its_empty_directory_while_the_next_is_prepared():
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("app:7", Program(stop_s=9), volumes=("/data",))
+        cluster.registry.push("app:8", volumes=("/data",), files={"/data/readme": "8"})
+        await deploy(cluster, "s", {"app": {"image": "app:7"}})
+        old = app(cluster)
+        await cluster.shoal("service update -d --image app:8 s_app")
+        await asyncio.sleep(5)
+        assert app(cluster) is old
+        assert not old.path("/data/readme").exists()
+        await asyncio.sleep(15)
+        assert app(cluster).read("/data/readme") == "8"
+
+
+@pytest.mark.release_check
+@pytest.mark.parametrize(
+    ("volumes", "has_saved"), [((), True), (("/data",), True), ((), False)], ids=str
+)
+async def test_redis_returns_to_no_older_dump_from_an_image_without_a_volume(volumes, has_saved):
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("redis:7", volumes=volumes, WorkingDir="/data")
+        cluster.registry.push("redis:8", WorkingDir="/data")
+        await deploy(cluster, "s", {"app": {"image": "redis:7"}})
+        app(cluster).write(DUMP, "5 jobs")
+        await deploy(cluster, "s", {"app": {"image": "redis:8"}})
+        if has_saved:
+            app(cluster).write(DUMP, "2 jobs")
+        await cluster.shoal("stack rollback s")
+        [dump] = app(cluster).path("/data").iterdir()
+        assert (dump.name.startswith("set-aside-"), dump.read_text()) == (has_saved, "5 jobs")
+        app(cluster).write(DUMP, "1 job")
+        await cluster.shoal("stack restart s")
+        assert app(cluster).read(DUMP) == "1 job"
+
+
+@pytest.mark.parametrize(
+    ("image", "is_set_aside"),
+    [("redis:7", True), pytest.param("valkey:8", False, marks=pytest.mark.release_check)],
+)
+async def test_a_redis_that_saves_starts_empty_only_on_its_way_back(image, is_set_aside):
+    redis = {"image": "redis:8", "command": "redis-server --appendonly yes"}
+    async with simulated_cluster() as cluster:
+        for name in ("redis:8", image):
+            cluster.registry.push(name, volumes=("/data",))
+        await deploy(cluster, "s", {"app": redis})
+        data = app(cluster).path("/data")
+        (data / "appendonlydir").mkdir()
+        for name in ("dump.rdb", "appendonlydir/appendonly.aof.2.base.rdb"):
+            (data / name).write_bytes(DUMP_OF_8)
+        output = await deploy(cluster, "s", {"app": redis | {"image": image}})
+        assert ("set-aside" in output) == is_set_aside
+        assert [path.name.startswith("set-aside-") for path in data.iterdir()] == [is_set_aside] * 2
+
+
+@pytest.mark.release_check
+async def test_a_change_from_redis_to_valkey_warns_of_the_dump():
+    async with deployed_on_worker({"image": "redis:8"}) as cluster:
+        cluster.registry.push("valkey:8", volumes=("/data",))
+        assert "set-aside" in await deploy(cluster, "s", {"app": {"image": "valkey:8"}})

@@ -1,13 +1,16 @@
 """Compares and copies an image's files in a volume. Its functions block: call them in a thread."""
 
 import contextlib
+import errno
 import os
 import posixpath
 import shutil
 import stat
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from common.disk import atomic_files
+from common.disk.remove_tree import remove_tree
 from worker.volumes.image_files import image_tree
 from worker.volumes.image_files.image_tree import ImageTree
 from worker.volumes.populate_from_image import copy_extended_attributes
@@ -16,6 +19,7 @@ from worker.volumes.project_files.project_file_access import NEW_MODE, TEMPORARY
 from worker.volumes.single_path_restore import JOURNALS
 
 _WRITTEN = "written"  # the digest of a file that cannot be an image's
+_SINGLE_SYNCS_MAX = 100  # for more changes, it is faster to sync the whole file system
 
 
 class ImageFileAccess(VolumeAccess):
@@ -24,10 +28,50 @@ class ImageFileAccess(VolumeAccess):
     def __init__(self, top: Path) -> None:
         super().__init__(top, (0, 0))
         self._sizes: dict[str, set[str]] = {}
+        self._staging = top.with_name("staged")
+        self._staged: dict[str, Path] = {}  # the copies in `_staging`, by their paths in the volume
+        self._syncs_each = True
+
+    @contextlib.contextmanager
+    def batch(self, changes: int) -> Iterator[None]:
+        """Within this context, `stage` and `copy` can be called."""
+        self._syncs_each = changes <= _SINGLE_SYNCS_MAX
+        remove_tree(self._staging)  # a crash may have left it
+        try:
+            yield
+            if not self._syncs_each:
+                atomic_files.sync_file_system(self._top)
+                self._unsynced.clear()
+        finally:
+            self._syncs_each = True
+            remove_tree(self._staging)
+
+    def stage(self, tree: ImageTree, paths: Iterable[str], *, keeps_times: bool) -> None:
+        """Copy files next to the volume, so that a full disk is found before anything changes."""
+        files = (path for path in paths if stat.S_ISREG(tree.stats[path].st_mode))
+        self._staged = {path: self._staging / str(number) for number, path in enumerate(files)}
+        if not self._staged:
+            return
+        self._staging.mkdir(0o700)
+        for path, staged in self._staged.items():
+            with (
+                staged.open("xb") as new,
+                tree.open(path) as original,
+                open(original, "rb", closefd=False) as old,
+            ):
+                shutil.copyfileobj(old, new)
+            if keeps_times:
+                os.utime(staged, ns=(tree.stats[path].st_atime_ns, tree.stats[path].st_mtime_ns))
+        if not self._syncs_each:
+            atomic_files.sync_file_system(self._staging)
+
+    def _sync(self, fd: int) -> None:
+        if self._syncs_each:
+            os.fsync(fd)
 
     def digest_among(self, path: str, versions: Iterable[str]) -> str:
         """Return the digest of `path`. A file is only read if one of `versions` has its size."""
-        self._sizes[path] = {version.partition(":")[0] for version in versions}
+        self._sizes.setdefault(path, set()).update(one.partition(":")[0] for one in versions)
         return self.digest(path)
 
     def _file_digest(self, parent: int, path: str, fd: int) -> str:
@@ -77,7 +121,7 @@ class ImageFileAccess(VolumeAccess):
         with self.open(path, stat.S_IFDIR if is_directory else stat.S_IFREG) as fd:
             if fd is not None:
                 _set_attributes(fd, os.fstat(fd), settled, wanted)
-                os.fsync(fd)
+                self._sync(fd)
 
     def link_from(self, other: "ImageFileAccess", path: str, expected: str) -> bool:
         """Put the file of `other` in place of what has the digest `expected`."""
@@ -90,7 +134,7 @@ class ImageFileAccess(VolumeAccess):
             return source is not None and self._put(path, expected, make_link)
 
     def copy(self, tree: ImageTree, path: str, expected: str, settled: str, wanted: str) -> bool:
-        """Put the image's file or link in place of what has the digest `expected`."""
+        """Put the image's link or staged file in place of what has the digest `expected`."""
         source = tree.stats[path]
 
         def make_link(parent: int) -> None:
@@ -98,17 +142,34 @@ class ImageFileAccess(VolumeAccess):
             os.chown(TEMPORARY, source.st_uid, source.st_gid, dir_fd=parent, follow_symlinks=False)
 
         def make_file(parent: int) -> None:
-            fd = os.open(TEMPORARY, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=parent)
-            with open(fd, "wb") as new, tree.open(path) as original:
-                with open(original, "rb", closefd=False) as old:
-                    shutil.copyfileobj(old, new)
-                new.flush()
+            with _move_to_temporary(self._staged[path], parent) as fd, tree.open(path) as original:
                 _set_attributes(fd, self.info(path), settled, wanted)
                 copy_extended_attributes(original, fd)
-                os.utime(fd, ns=(source.st_atime_ns, source.st_mtime_ns))
-                os.fsync(fd)
+                self._sync(fd)
 
         return self._put(path, expected, make_link if stat.S_ISLNK(source.st_mode) else make_file)
+
+
+@contextlib.contextmanager
+def _move_to_temporary(staged: Path, parent: int) -> Iterator[int]:
+    """Yield a descriptor of the moved file, whose new name a task could give to a link."""
+    with contextlib.ExitStack() as opened:
+        file = opened.enter_context(staged.open("rb"))
+        fd = file.fileno()
+        try:
+            os.rename(staged, TEMPORARY, dst_dir_fd=parent)
+        except OSError as error:
+            if error.errno != errno.EXDEV:
+                raise
+            # The user has put the volume on another disk.
+            info = os.fstat(fd)
+            fd = os.open(TEMPORARY, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=parent)
+            new = opened.enter_context(open(fd, "wb"))
+            shutil.copyfileobj(file, new)
+            new.flush()
+            os.utime(fd, ns=(info.st_atime_ns, info.st_mtime_ns))
+            os.fsync(fd)
+        yield fd
 
 
 def _set_attributes(fd: int, present: os.stat_result | None, settled: str, wanted: str) -> None:

@@ -21,6 +21,7 @@ from worker.volumes.image_files.image_tree import (
     attributes,
     open_tree,
 )
+from worker.volumes.populate_from_image import copy_up, is_empty
 from worker.volumes.project_files import project_file_record
 from worker.volumes.project_files import project_file_rules as rules
 from worker.volumes.project_files.project_file_record import REMOVAL, Entry, Record
@@ -110,7 +111,10 @@ class ImageFiles:
         mount_points = self.record.mount_points
         if mount_points is None:
             mount_points = _with_parents(targets)
-        return any(self._writes(self.record.entries, mount_points, checked))
+        try:
+            return any(self._writes(self.record.entries, mount_points, checked))
+        except FileNotFoundError:  # a running task has just deleted or renamed it
+            return True
 
     def _writes(
         self, entries: Mapping[str, Entry], mount_points: Collection[str], checked: set[int]
@@ -290,11 +294,16 @@ class ImageFiles:
                 pending[path] = replace(entry, pending=version)
             elif version == REMOVAL and present == rules.MISSING:
                 entries[path] = Entry(settled=entry.settled, is_released=True)
-        if pending:
-            self.record = replace(self.record, entries=entries | pending, image=rules.UNKNOWN)
-            project_file_record.write(self._record_path, self.record)
-        for path, present, version in changes:
-            entries[path] = self._change(tree, path, entries[path], present, version)
+        copies = [path for path, present, version in changes if _needs_copy(present, version)]
+        # Caches of compiled code and templates are renewed only if their sources look newer.
+        keeps_times = not (copies and self.is_written((), set()))
+        with self._volume.batch(len(changes)):
+            self._volume.stage(tree, copies, keeps_times=keeps_times)
+            if pending:
+                self.record = replace(self.record, entries=entries | pending, image=rules.UNKNOWN)
+                project_file_record.write(self._record_path, self.record)
+            for path, present, version in changes:
+                entries[path] = self._change(tree, path, entries[path], present, version)
 
     def _change(self, tree: ImageTree, path: str, entry: Entry, present: str, wanted: str) -> Entry:
         """Change one path, unless a running task has done so meanwhile. Return its new entry."""
@@ -316,6 +325,22 @@ class ImageFiles:
         return rules.after_write(entry, wanted) if is_done else entry
 
 
+def populate(data: Path, image: ImagePath, *, is_in_use: bool) -> None:
+    """Copy the files of `image` into a kept volume, if that is empty. Raises OSError."""
+    if not is_empty(data):
+        return
+    files = ImageFiles(data)
+    if is_in_use and files.record.follows_image:
+        return  # the new task gets its files when it starts
+    before = data.stat()
+    if not copy_up(image.layers, image.path, data):
+        return
+    files.note_copy(image)
+    # An entry point may have given the directory to a server that saves only when it stops.
+    if is_in_use and before.st_uid and not data.stat().st_uid:
+        os.chown(data, before.st_uid, before.st_gid)
+
+
 def _is_due(entry: Entry, present: str, wanted: str) -> bool:
     """Say whether a path has to change. In a conflict, what the task has written stays."""
     if wanted == REMOVAL:
@@ -324,6 +349,10 @@ def _is_due(entry: Entry, present: str, wanted: str) -> bool:
     if action is Action.SET_ATTRIBUTES:
         return rules.is_as_written(entry, present)
     return action is Action.WRITE
+
+
+def _needs_copy(present: str, wanted: str) -> bool:
+    return rules.digest_of(wanted) not in (present, REMOVAL, rules.DIRECTORY)
 
 
 def _with_few_deleted(entries: dict[str, Entry]) -> dict[str, Entry]:

@@ -1,15 +1,17 @@
 """Tests that an image's files in a volume follow the image, and that written files stay."""
 
 import contextlib
+import errno
 import itertools
 import os
+import shutil
 from unittest import mock
 
 import pytest
 
 from common.disk import atomic_files
 from worker.volumes.image_files import image_tree
-from worker.volumes.image_files.image_file_sync import ImageFiles
+from worker.volumes.image_files.image_file_sync import ImageFiles, populate
 from worker.volumes.image_files.image_tree import ImagePath
 from worker.volumes.image_files.split_volume import SplitVolume
 from worker.volumes.populate_from_image import copy_up
@@ -257,3 +259,53 @@ def test_an_empty_file_of_a_task_outlives_a_mount_on_it(data):
     ImageFiles(data).note_mount_points(["installed"])
     ImageFiles(data).drop_mount_points(["installed"], mounted=())
     assert "installed" in read(data)
+
+
+@pytest.mark.parametrize("has_cache", [True, False])
+def test_a_replaced_file_is_not_older_than_what_a_task_has_compiled(data, two, has_cache):
+    os.utime(two.layers[0] / "www/app.yml", (1, 1))
+    write(data, {"cache/app": "1"} if has_cache else {})
+    ImageFiles(data).follow(two)
+    changed = (data / "app.yml").stat().st_mtime
+    assert changed >= (data / "cache/app").stat().st_mtime if has_cache else changed == 1
+
+
+def test_many_files_are_not_synced_one_by_one(tmp_path, data):
+    files = {f"{number}/file": str(number) for number in range(110)}
+    image = make_image(tmp_path / "large", files)
+    with mock.patch.object(os, "fsync") as fsync:
+        ImageFiles(data).follow(image)
+    assert (read(data), modes(data)) == (files, modes(tmp_path / "large/www"))
+    assert fsync.call_count < 10
+
+
+def test_a_disk_without_room_for_the_new_files_leaves_the_old_ones(data, two):
+    full = OSError(errno.ENOSPC, "No space left on device")
+    with (
+        mock.patch.object(shutil, "copyfileobj", side_effect=full),
+        pytest.raises(OSError, match="No space"),
+    ):
+        ImageFiles(data).follow(two)
+    assert read(data) == ONE
+    assert {path.name for path in data.parent.iterdir()} == {"_data", project_file_record.FILE_NAME}
+
+
+def test_a_volume_on_another_disk_follows_its_image(data, two):
+    def rename(source, target, *, real=os.rename, **directories):
+        if directories.keys() == {"dst_dir_fd"}:
+            raise OSError(errno.EXDEV, "Invalid cross-device link")
+        real(source, target, **directories)
+
+    with mock.patch.object(os, "rename", rename):
+        ImageFiles(data).follow(two)
+    assert (read(data), modes(data)) == (TWO, modes(two.layers[0] / "www"))
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
+@pytest.mark.parametrize(("is_in_use", "owner"), [(True, 999), (False, 0)])
+def test_a_running_server_stays_the_owner_of_its_empty_volume(tmp_path, is_in_use, owner):
+    image = make_image(tmp_path / "image", {})
+    data = make_volume(tmp_path / "volume", image)
+    os.chown(data, 999, 999)
+    populate(data, image, is_in_use=is_in_use)
+    assert data.stat().st_uid == owner
