@@ -35,6 +35,7 @@ def fetch_deployed_stack(
             release=history.get("Release", ""),
         )
     stack = ignore_not_found(lambda: client.get(stack_path(name), inputs=True, removed=True))
+    cluster = cluster._replace(image_env=(stack or {}).get("ImageEnv", {}))
     if stack and "Removed" in stack:
         specs = {spec["Name"]: spec for spec in stack.get("StillRemoved", ())}
         cluster = cluster._replace(removed=stack["Removed"], still_removed=specs)
@@ -45,6 +46,7 @@ def fetch_deployed_stack(
     services = client.get("/services", filters={"label": [f"{STACK}={name}"]})
     specs = {service["Spec"]["Name"]: service["Spec"] for service in services}
     image_env = {service["Spec"]["Name"]: service.get("ImageEnv") or () for service in services}
+    image_env = {**cluster.image_env, **image_env}
     return _with_summary(cluster, stack)._replace(services=specs, image_env=image_env)
 
 
@@ -88,7 +90,8 @@ def translate_compose_keys(
 ) -> None:
     """Translate the keys of Compose in `stack`, and Docker's socket. Raises CliError."""
     apply_compose_semantics(stack, project, deployed)
-    users = docker_socket.replace_docker_socket(stack, deployed, socket_node)
+    granted = deployed._replace(services={**deployed.still_removed, **deployed.services})
+    users = docker_socket.replace_docker_socket(stack, granted, socket_node)
     docker_socket.make_bridges_attachable(stack, project, deployed)
     no_network.isolate_services(stack, project, deployed)
     traefik_labels.add_notes(stack, project)

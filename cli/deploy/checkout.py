@@ -16,6 +16,7 @@ from cli.client.deployed_stack import as_before_removal, fetch_deployed_stack
 from cli.client.errors import CliError
 from cli.deploy import copied_variables, remembered_options, untrusted_values
 from cli.deploy.remembered_options import GivenOptions
+from cli.output import format as fmt
 from cli.waiting.deployment import fetch_history_to_deploy
 from common.compose import stack_spec
 from common.compose.decode_text import FILE_BYTES_MAX, ReadFile
@@ -77,9 +78,22 @@ def read_checkout(
     unread_env_files = with_shell.env_files if keep_env else ()
     if keep_env:  # a file that is not read must not become the stack's
         with_shell = with_shell._replace(env_files=())
-    options, flags = remembered_options.recall(
-        with_shell, remembered, request.directory, os.path.exists, unread_env_files
+    recall = functools.partial(
+        remembered_options.recall,
+        with_shell,
+        directory=request.directory,
+        exists=os.path.exists,
+        unread_env_files=unread_env_files,
     )
+    try:
+        options, flags = recall(remembered)
+    except remembered_options.UnapprovedOptions as error:
+        if not request.is_leftover:
+            raise
+        # A refusal would leave the stack down, in the middle of a script that has removed it.
+        fmt.show_warnings({"Warnings": [f"the removed stack's options do not count: {error}"]})
+        remembered = None
+        options, flags = recall(None)
     request = replace(
         request, name=name, stored=stored, overwrite_env=overwrite_env, keep_env=keep_env
     )

@@ -14,6 +14,10 @@ from common.errors import Invalid
 from common.model.stack_inputs import ContentOptions
 
 
+class UnapprovedOptions(Invalid):
+    """A role has chosen the stored options, and the user has not approved them."""
+
+
 class GivenOptions(NamedTuple):
     """What the command line says. An empty value means that an option was left out."""
 
@@ -70,7 +74,7 @@ def recall(
     if left_out.env_files == unread_env_files:
         unnamed = list(format_flags(replace(left_out, env_files=())))
     if unnamed and stored.is_untrusted:
-        raise Invalid(
+        raise UnapprovedOptions(
             f"the role deploy has deployed the stack with {' '.join(unnamed)}, which needs your "
             "approval; give these options or others, or add --trust-env"
         )

@@ -24,7 +24,7 @@ def fetch_deployed_paths(
     homes = client.get("/shoal/volume-homes")
     deployed = DeployedPaths(
         decisions=decode_mount_decisions(running.labels),
-        services=list(running.services.values()),
+        services=list({**running.still_removed, **running.services}.values()),
         homes={home["Volume"] for home in homes},
     )
     binds = (mount for service in stack["Services"] for mount in bind_mounts(service))

@@ -64,6 +64,7 @@ from manager.deployments import (
     pinned_versions,
     removed_stacks,
     replica_counts,
+    returning_stacks,
     service_order,
     untried_deployments,
     variable_losses,
@@ -145,7 +146,7 @@ class Deployments:
 
     async def history(self, stack: str) -> DeploymentHistory:
         view, now = self._store.view(), self._clock.now()
-        found = history.list_deployments(view, stack)
+        found = history.list_readable(view, stack)
         with acting_as(None):  # an admin may have given the stack a network of others
             whole = self._store.view()
 
@@ -168,7 +169,7 @@ class Deployments:
     async def get(self, stack: str, number: int) -> DeploymentInfo:
         """Return one deployment. Raises NotFound."""
         view = self._store.view()
-        for one in view.find(Deployment, stack=stack):
+        for one in history.list_readable(view, stack):
             if one.number == number:
                 return await self._describe(view, one)
         raise NotFound(f"deployment {number} of stack {stack} not found")
@@ -432,6 +433,8 @@ class Deployments:
         which show what the sender has taken over from other holders.
         """
         is_return = removed_stacks.resume_history(tx, spec.name)
+        if request.prune and target is None:
+            returning_stacks.forget_pruned_services(tx, spec)
         # Before the rehearsal, which has to keep the secrets and configs for a rollback, too.
         earlier = history.list_deployments(tx, spec.name) or self._as_found(tx, spec.name)
         rehearsal = self._rehearse_start(tx, spec, target, prune=request.prune)

@@ -193,7 +193,7 @@ class SecretsAndConfigs(Generic[K, S]):
         number = max(known, default=0) + 1
         new = replace(self._made(self._ids.new(), spec), data_version=number)
         # Back to the data of a stack's deployment: services that still have it need no restart.
-        for item in (item for item in versions if item.needed_by):
+        for item in (item for item in versions if item.needed_by and not _is_withheld(tx, item)):
             if tx.has(Deployment, file=item.id) and _content(item.spec) == _content(spec):
                 new, number = replace(item, spec=spec, needed_by=()), item.data_version
         if old is None:
@@ -214,7 +214,9 @@ class SecretsAndConfigs(Generic[K, S]):
         """
         view = self._store.view()
         name = self._find(view, ref).spec.name
-        found = [item for item in view.find(self.kind) if item.spec.name == name]
+        found = [
+            item for item in view.find(self.kind, versions_of=name) if not _is_withheld(view, item)
+        ]
         users = [
             (service.spec.name, secret_versions.referenced_ids(service.spec))
             for service in view.find(Service)
@@ -296,13 +298,16 @@ class SecretsAndConfigs(Generic[K, S]):
 
 
 def _is_shown(view: View, file: Secret | Config) -> bool:
+    return not _is_withheld(view, file) and visibility.is_visible(file)
+
+
+def _is_withheld(view: View, file: Secret | Config) -> bool:
     """A version that only a removed stack's history keeps is as hidden as that history."""
     keepers = view.find(Deployment, file=file.id) if file.needed_by else []
     role = non_admin_caller()
-    is_withheld = keepers and all(
+    return bool(keepers) and all(
         past.is_suspended or not visibility.may_read_deployment(past, role) for past in keepers
     )
-    return not is_withheld and visibility.is_visible(file)
 
 
 def _check_volumes(view: View, removed: Secret | Config) -> None:

@@ -96,6 +96,7 @@ class StackSummary(Model, frozen=True, kw_only=True):
     leftover: StackInputs | None = None  # only from `get_removed`
     removed: StackSpec | None = None  # likewise: the stack at its removal
     still_removed: tuple[ServiceSpec, ...] = ()  # see `history.services_still_removed`
+    image_env: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)  # of those
     files: tuple[str, ...] = ()  # only from `get_with_files`
 
 
@@ -151,9 +152,7 @@ class Stacks:
         for last in history.list_deployments(view, name)[:1]:
             if last.state != SUCCEEDED:
                 found = replace(found, pending=contents.pending_specs(view, last))
-        found = replace(
-            found, still_removed=tuple(history.services_still_removed(view, name).values())
-        )
+        found = _with_removed_services(view, found)
         inputs = next((stack.inputs for stack in view.find(Stack, name=name)), None)
         return replace(found, inputs=stack_variables.inputs_for_caller(self._whole(), name, inputs))
 
@@ -192,9 +191,8 @@ class Stacks:
             # Commands of release 0.7.0 would demand the remembered files of any other project.
             found = replace(found, leftover=replace(inputs, options=None))
         if (stack := removed_stacks.readable_stack(view, name)) is not None:
-            stack = replace(stack, inputs=inputs, file_origins=None)
-            specs = history.services_still_removed(view, name).values()
-            found = replace(found, removed=stack, still_removed=tuple(specs))
+            stack = replace(stack, inputs=inputs, file_origins=None, credentials={})
+            found = _with_removed_services(view, replace(found, removed=stack))
         return found
 
     def get_earlier_release(self, name: str, number: int) -> StackSummary:
@@ -619,6 +617,15 @@ def _with_titles(parts: Iterable[StackObjectChange], specs: Iterable[ServiceSpec
         ("secret", name): sanitize_audit_text(one.source) for one in mounts for name in one.secrets
     }
     return tuple(replace(part, title=paths.get((part.kind, part.name), "")) for part in parts)
+
+
+def _with_removed_services(view: View, summary: StackSummary) -> StackSummary:
+    removed = history.services_still_removed(view, summary.name)
+    return replace(
+        summary,
+        still_removed=tuple(service.spec for service in removed.values()),
+        image_env={name: service.image_env for name, service in removed.items()},
+    )
 
 
 def _summary(view: View, name: str, counts: dict[str, Any]) -> StackSummary:

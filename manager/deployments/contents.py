@@ -38,6 +38,8 @@ class DeploymentContents(Model, frozen=True, kw_only=True):
     unnumbered: tuple[str, ...] | None = None
     keep_scale: tuple[str, ...] = ()
     at_removal: StackSpec | None = None  # set if the stack was removed after this deployment
+    # `Service.image_env` by the services' names. It shows which of them are databases.
+    image_env_at_removal: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
 
 
 _encoder = msgspec.msgpack.Encoder()

@@ -2,6 +2,7 @@
 
 import itertools
 from collections.abc import Collection, Iterator, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -10,6 +11,7 @@ from common.errors import Invalid
 from common.model.caller_context import non_admin_caller
 from common.model.deployment import FAILED, SUCCEEDED, Deployment
 from common.model.extension_labels import SOURCES
+from common.model.image import RegistryAuth
 from common.model.service import Service, ServiceMode, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.stack_inputs import StackInputs, changed_variable_names
@@ -23,6 +25,15 @@ KEPT = 10
 KEPT_BYTES = 1 << 20  # of one stack's compressed deployments; a usual one has 2 KiB
 
 
+class RemovedService(NamedTuple):
+    """A service as it was at the removal of its stack."""
+
+    spec: ServiceSpec
+    login: RegistryAuth | None
+    image_env: tuple[str, ...]
+    deployment: Deployment  # the last one before the removal
+
+
 def list_deployments(view: View, stack: str) -> list[Deployment]:
     """Return the deployments of a stack, newest first."""
     return sorted(view.find(Deployment, stack=stack), key=lambda one: -one.number)
@@ -33,15 +44,26 @@ def list_suspended(view: View, stack: str) -> list[Deployment]:
     return sorted(view.find(Deployment, removed_stack=stack), key=lambda past: -past.number)
 
 
-def services_still_removed(view: View, stack: str) -> dict[str, ServiceSpec]:
+def list_readable(view: View, stack: str) -> list[Deployment]:
+    """Like `list_deployments`, without those that a removal hides from the caller."""
+    role = non_admin_caller()
+    found = list_deployments(view, stack)
+    return [past for past in found if visibility.may_read_deployment(past, role)]
+
+
+def services_still_removed(view: View, stack: str) -> dict[str, RemovedService]:
     """Return the services that went with a removal of the stack, and were not deployed since."""
     history = list_deployments(view, stack) or list_suspended(view, stack)
-    found: dict[str, ServiceSpec] = {}
+    found: dict[str, RemovedService] = {}
     later: set[str] = set()
     for past in history:
         if past.readers is not None and visibility.may_read_deployment(past, non_admin_caller()):
-            removed = contents.unpack(past).at_removal or StackSpec()
-            found = {spec.name: spec for spec in removed.services if spec.name not in later} | found
+            stored = contents.unpack(past)
+            removed = stored.at_removal or StackSpec()
+            for spec in (spec for spec in removed.services if spec.name not in later):
+                login = removed.credentials.get(spec.name)
+                image_env = stored.image_env_at_removal.get(spec.name, ())
+                found.setdefault(spec.name, RemovedService(spec, login, image_env, past))
         later.update(step.name for step in past.steps if not step.is_pending)
     return found
 

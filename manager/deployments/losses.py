@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from common.errors import Conflict
 from common.model.deployment import Deployment, DeploymentRequest, Loss
-from common.model.stack import StackSpec
+from common.model.stack import Stack, StackSpec
 from common.model.task import Task
 from manager.deployments import (
     data_losses,
@@ -73,6 +73,8 @@ def review_proposal(view: View, proposal: Proposal) -> Review:
     spec, files = project_files.complete(
         view, spec, request.accepted_losses, is_rollback=is_rollback
     )
+    absent = returning_stacks.absent_services(view, spec.name)
+    spec = returning_stacks.with_kept_data(view, returning_stacks.with_logins(spec, absent), absent)
     left_out_services.check_shared_volumes(view, spec)
     spec = file_conflicts.carry_choices(view, spec, is_rollback=is_rollback)
     data = data_losses.find(view, spec, prune=request.prune, is_rollback=is_rollback)
@@ -87,7 +89,8 @@ def _review_return(view: View, before: View, request: DeploymentRequest) -> Revi
     Another project may take the name. So variables and files that would need confirmation count as
     those of a new stack, with a warning. The history has the ones that they replace.
     """
-    asked = returning_stacks.with_logins(before, request.stack)
+    absent = returning_stacks.absent_services(before, request.stack.name)
+    asked = returning_stacks.with_logins(request.stack, absent)
     spec, replaced = variable_losses.review_deployment(
         before, asked, overwrite=request.overwrite_env
     )
@@ -102,7 +105,9 @@ def _review_return(view: View, before: View, request: DeploymentRequest) -> Revi
         text = f"{stopping[0].subject} is not as before the removal; this checkout's files count"
         warnings.append(replace(stopping[0], text=text, keep="", otherwise=text))
         merged, files = project_files.complete(view, spec, (), is_rollback=False)
-    spec = returning_stacks.with_kept_data(before, merged)
+    [stack] = before.find(Stack, name=spec.name)
+    merged = replace(merged, file_origins=merged.file_origins or stack.file_origins)
+    spec = returning_stacks.with_kept_data(view, merged, absent)
     spec = file_conflicts.carry_choices(before, spec, is_rollback=False)
     data = data_losses.find(view, spec, prune=request.prune, is_rollback=False)
     return Review(spec, [*data, *files, *warnings], unfinished_starts.find(view, spec.name))

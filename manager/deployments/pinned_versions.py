@@ -8,12 +8,14 @@ from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
+from common.model.caller_context import non_admin_caller
 from common.model.deployment import Deployment
 from common.model.extension_labels import STACK
 from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from manager.orchestrator.secret_versions import referenced_ids, with_version_ids
+from manager.queries import visibility
 from manager.queries.stacks import stack_objects
 from manager.store.view import Tx, View
 
@@ -55,7 +57,8 @@ def keep_for(tx: Tx, service: Service, spec: ServiceSpec) -> None:
         version = tx.get(Secret, id) or tx.get(Config, id)
         if version is None or not version.needed_by or service.id in version.needed_by:
             continue
-        if any(deployment.stack == stack for deployment in tx.find(Deployment, file=id)):
+        keepers = (past for past in tx.find(Deployment, file=id) if past.stack == stack)
+        if any(visibility.may_read_deployment(past, non_admin_caller()) for past in keepers):
             tx.put(replace(version, needed_by=(*version.needed_by, service.id)))
 
 

@@ -23,7 +23,14 @@ from common.model.secret import Secret, SecretSpec
 from common.model.service import Service, ServiceSpec
 from common.model.stack import FileOrigins, SentForms, Stack, StackSpec
 from common.model.task import FileTarget, SecretReference
-from manager.deployments import contents, file_conflicts, file_merge, history, renamed_paths
+from manager.deployments import (
+    contents,
+    file_conflicts,
+    file_merge,
+    history,
+    renamed_paths,
+    returning_stacks,
+)
 from manager.deployments.file_merge import FileMerge, Files, MergedPath, PathChange, Sender
 from manager.queries.stacks import stack_objects
 from manager.store.view import View
@@ -71,8 +78,9 @@ def complete(
     files |= {path: result.files for path, result in merged.items()}
     removed = {path: _removed(path, files[path], merged.get(path), deployed) for path in mounts}
     services = (_with_removed(service, removed) for service in spec.services)
-    if spec.left_out is not None:  # the files of the other services keep their origins
-        files = {**deployed.files, **files}
+    absent = returning_stacks.absent_services(view, spec.name).keys()
+    if spec.left_out is not None or absent - {service.name for service in spec.services}:
+        files = {**deployed.files, **files}  # those of the other services keep their origins
     spec = replace(
         spec,
         services=tuple(_in_deployed_order(service, deployed) for service in services),
@@ -101,11 +109,14 @@ def _mounts_by_path(services: Iterable[ServiceSpec]) -> dict[str, ProjectMount]:
 
 
 def _read_deployed(view: View, name: str) -> _Deployed:
-    services = [service.spec for service in stack_objects(view, name, Service)]
+    absent = returning_stacks.absent_services(view, name)
+    services = [service.spec for service in absent.values()]
+    services += [service.spec for service in stack_objects(view, name, Service)]
     for last in history.list_deployments(view, name)[:1]:
         if last.state != SUCCEEDED:  # its secrets are stored, but perhaps not all its services
             services += contents.unpack(last).stack.services
     secrets = {secret.spec.name: secret.spec.data for secret in stack_objects(view, name, Secret)}
+    secrets |= returning_stacks.absent_secrets(view, absent)
     files = {}
     for path, mount in _mounts_by_path(services).items():
         if (archive := _unpack(mount, secrets)) is not None:
@@ -190,7 +201,7 @@ def _with_former_files(
 
 def _last_files(view: View, stack: str, path: str, now: MountDecision | None) -> Files:
     """Return what `path` had when it was last mounted, if that was with the same storage."""
-    for past in history.list_deployments(view, stack):
+    for past in history.list_readable(view, stack):
         spec = contents.unpack(past).stack
         mount = _mounts_by_path(spec.services).get(path)
         if mount is None:

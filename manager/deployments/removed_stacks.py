@@ -11,13 +11,19 @@ from common.model.audit import caller_key
 from common.model.base import Annotations
 from common.model.caller_context import non_admin_caller
 from common.model.deployment import OVERTAKEN, RUNNING, Deployment
+from common.model.secret import Config, Secret
+from common.model.service import Service
 from common.model.stack import LeftoverVariables, Stack, StackSpec
 from common.model.stack_inputs import StackInputs
 from common.model.volume import VolumeRecord
 from manager.deployments import contents, history
-from manager.queries.stacks import stack_names
+from manager.deployments.contents import DeploymentContents
+from manager.queries import pull_credentials
+from manager.queries.stacks import stack_names, stack_objects
 from manager.store.node_version_checks import cluster_supports
 from manager.store.view import Tx, View
+
+ROLE_BYTES_MAX = 64 << 20  # of the suspended deployments of one role, with secrets and configs
 
 
 def retire(tx: Tx, stack: Stack) -> None:
@@ -27,7 +33,7 @@ def retire(tx: Tx, stack: Stack) -> None:
     if leftover is None or name in stack_names(tx):
         forget_history(tx, name)
     # What an earlier namesake has left has other readers, who must not get this history.
-    if leftover is not None and stack.leftover is None and cluster_supports(tx, "removed_stacks"):
+    if leftover is not None and stack.leftover is None and _may_keep_history(tx, name):
         _suspend_history(tx, name, leftover.readers)
     for deployment in tx.find(Deployment, stack=name):
         tx.delete(Deployment, deployment.id)
@@ -41,14 +47,40 @@ def _suspend_history(tx: Tx, name: str, readers: tuple[str, ...]) -> None:
     for index, past in enumerate(history.list_deployments(tx, name)):
         kept = replace(past, is_suspended=True)
         if index == 0:
-            stored = contents.unpack(past)
-            stack = contents.snapshot_stack(tx, name)
-            # Docker's client has removed the services one by one.
-            stack = replace(stack, services=stack.services or stored.stack.services)
-            kept = replace(kept, packed=contents.pack(replace(stored, at_removal=stack)))
+            kept = replace(kept, packed=contents.pack(_with_present_state(tx, past)))
         if past.state == RUNNING:
             kept = replace(kept, state=OVERTAKEN, finished_at=tx.now, error="the stack was removed")
         tx.put(kept if past.readers is not None else replace(kept, readers=readers))
+
+
+def _with_present_state(view: View, last: Deployment) -> DeploymentContents:
+    stored = contents.unpack(last)
+    stack = contents.snapshot_stack(view, last.stack)
+    services = {one.spec.name: one for one in stack_objects(view, last.stack, Service)}
+    logins = {
+        name: pull_credentials.find(service, service.spec.task_template)
+        for name, service in services.items()
+    }
+    if not services:  # Docker's client has removed them one by one
+        stack = replace(stack, services=stored.stack.services)
+        logins = {step.name: step.auth for step in last.steps}
+    stack = replace(stack, credentials={name: login for name, login in logins.items() if login})
+    image_env = {name: one.image_env for name, one in services.items() if one.image_env}
+    return replace(stored, at_removal=stack, image_env_at_removal=image_env)
+
+
+def _may_keep_history(view: View, name: str) -> bool:
+    """A role with a pattern can remove any number of stacks, which then count for no quota."""
+    deployments = history.list_deployments(view, name)
+    if not deployments or not cluster_supports(view, "removed_stacks"):
+        return False
+    if (rights := deployments[0].limited_to) is None:
+        return True
+    kept = [one for one in view.all(Deployment) if one.is_suspended and one.limited_to == rights]
+    ids = {id for past in kept for id in past.files}
+    files = (view.get(Secret, id) or view.get(Config, id) for id in ids)
+    size = sum(len(file.spec.data) for file in files if file is not None)
+    return size + sum(len(past.packed) for past in kept) < ROLE_BYTES_MAX
 
 
 def readable_stack(view: View, name: str) -> StackSpec | None:
@@ -76,7 +108,7 @@ def last_labels(view: View, stack: Stack) -> dict[str, str]:
 
 
 def forget_history(tx: Tx, name: str) -> None:
-    """Delete the suspended deployments. They say nothing of volumes that a namesake has used."""
+    """Delete the suspended deployments. They are outdated once another stack has the name."""
     for past in tx.find(Deployment, removed_stack=name):
         tx.delete(Deployment, past.id)
 
@@ -131,7 +163,7 @@ def _leftover_after_removal(view: View, stack: Stack) -> LeftoverVariables | Non
     name = stack.spec.name
     if not _has_volumes(view, name):
         return None
-    keeps_history = cluster_supports(view, "removed_stacks") and view.has(Deployment, stack=name)
+    keeps_history = _may_keep_history(view, name)
     if not _has_variables(stack.inputs) and (stack.leftover is not None or not keeps_history):
         return stack.leftover
     inputs = replace(stack.inputs or StackInputs(), template=None, scopes={}, fixed={})

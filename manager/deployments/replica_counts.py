@@ -44,9 +44,9 @@ def with_current_replicas(view: View, stack: StackSpec, names: Collection[str]) 
         found = view.find(Service, name=spec.name.lower()) if spec.name in names else []
         if found and found[0].spec.mode.name == "replicated":
             return replace(spec, mode=found[0].spec.mode)
-        last = removed.get(spec.name) if spec.name in names and not found else None
+        last = removed[spec.name].spec if spec.name in names & removed.keys() else None
         # Scripts scale to 0 before a removal, and expect the next deployment to start everything.
-        if last is not None and last.mode.replicated and last.mode.replicated.replicas:
+        if last and not found and last.mode.replicated and last.mode.replicated.replicas:
             return replace(spec, mode=last.mode)
         return spec
 

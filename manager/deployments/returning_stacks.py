@@ -1,12 +1,16 @@
-"""Lets the first deployment after a removal meet the stack as it was. Does no I/O."""
+"""Gives the deployments after a removal what the stack had before it. Does no I/O."""
+
+from collections.abc import Mapping
 
 from msgspec.structs import replace
 
 from common.model.base import Annotations
+from common.model.deployment import Deployment
 from common.model.secret import Secret
 from common.model.service import Service
 from common.model.stack import Stack, StackSpec
 from manager.deployments import contents, history, removed_stacks
+from manager.deployments.history import RemovedService
 from manager.queries.pull_credentials import image_repository
 from manager.store.change import PROVISIONAL
 from manager.store.view import Tx, View
@@ -39,11 +43,27 @@ def view_before_removal(view: View, name: str) -> View | None:
     return copy
 
 
-def with_kept_data(before: View, spec: StackSpec) -> StackSpec:
-    """Fill in the secrets that `spec` wants to keep, as the store has only their old versions."""
-    files = history.list_deployments(before, spec.name)[0].files
-    found = (one for name in spec.kept_secrets for one in before.find(Secret, name=name.lower()))
-    data = {secret.spec.name: secret.spec.data for secret in found if secret.id in files}
+def absent_services(view: View, stack: str) -> dict[str, RemovedService]:
+    """Return the services that have not returned yet; none while the history is suspended."""
+    return history.services_still_removed(view, stack) if view.has(Deployment, stack=stack) else {}
+
+
+def absent_secrets(view: View, absent: Mapping[str, RemovedService]) -> dict[str, bytes]:
+    """Return the data of the secrets that went with the `absent` services, and are still gone."""
+    removals = {one.deployment.id: one.deployment for one in absent.values()}
+    found: dict[str, bytes] = {}
+    for past in removals.values():
+        for id in past.files:  # a secret's current version comes before its pinned ones
+            secret = view.get(Secret, id)
+            if secret is not None and not view.find(Secret, name=secret.spec.name.lower()):
+                found.setdefault(secret.spec.name, secret.spec.data)
+    return found
+
+
+def with_kept_data(view: View, spec: StackSpec, absent: Mapping[str, RemovedService]) -> StackSpec:
+    """Fill in the secrets that `spec` wants to keep, if only the history has them."""
+    secrets = absent_secrets(view, absent)
+    data = {name: secrets[name] for name in spec.kept_secrets if name in secrets}
     return replace(
         spec,
         secrets=tuple(replace(one, data=data.get(one.name, one.data)) for one in spec.secrets),
@@ -51,13 +71,25 @@ def with_kept_data(before: View, spec: StackSpec) -> StackSpec:
     )
 
 
-def with_logins(before: View, spec: StackSpec) -> StackSpec:
-    """Give each service the login that it had for the repository of its image."""
-    last = history.list_deployments(before, spec.name)[0]
-    same = dict(_repositories(contents.unpack(last).stack) & _repositories(spec))
-    logins = {step.name: step.auth for step in last.steps if step.auth and step.name in same}
+def with_logins(spec: StackSpec, absent: Mapping[str, RemovedService]) -> StackSpec:
+    """Give each returning service the login that it had for the repository of its image."""
+    logins = {
+        new.name: old.login
+        for new in spec.services
+        if (old := absent.get(new.name)) is not None and old.login is not None
+        if image_repository(old.spec.task_template) == image_repository(new.task_template)
+    }
     return replace(spec, credentials=logins | spec.credentials)
 
 
-def _repositories(stack: StackSpec) -> set[tuple[str, str]]:
-    return {(spec.name, image_repository(spec.task_template)) for spec in stack.services}
+def forget_pruned_services(tx: Tx, whole: StackSpec) -> None:
+    """Forget the absent services that `whole` lacks, as it would have pruned them."""
+    absent = absent_services(tx, whole.name)
+    while pruned := absent.keys() - {spec.name for spec in whole.services}:
+        past = absent[min(pruned)].deployment
+        stored = contents.unpack(past)
+        assert stored.at_removal is not None  # it has an absent service
+        services = tuple(spec for spec in stored.at_removal.services if spec.name not in pruned)
+        stored = replace(stored, at_removal=replace(stored.at_removal, services=services))
+        tx.put(replace(past, packed=contents.pack(stored)))
+        absent = absent_services(tx, whole.name)

@@ -182,10 +182,13 @@ def logs(
     help="Do not ask. Ignore missing stacks, and old copies of volumes on nodes that are down.",
 )
 @click.option("-y", "--yes", is_flag=True, help="Do not ask before removing volumes.")
+@click.option("-t", "--timeout", type=click.IntRange(0), default=0, metavar="SECONDS", hidden=True)
 @ignored_flags("--remove-orphans")
 @click.argument("names", metavar="STACK...", nargs=-1, required=True)
 @pass_client
-def remove(client: Client, volumes: bool, force: bool, yes: bool, names: tuple[str, ...]) -> None:
+def remove(
+    client: Client, volumes: bool, force: bool, yes: bool, timeout: int, names: tuple[str, ...]
+) -> None:
     """Remove stacks and all their objects, except volumes.
 
     The stored variables stay as long as the volumes. --volumes asks for confirmation on a terminal.
@@ -196,6 +199,8 @@ def remove(client: Client, volumes: bool, force: bool, yes: bool, names: tuple[s
 
     client.require_shoal_daemon()
     stack_removal.check_names(client, names)
+    if timeout:
+        stack_removal.check_timeout(client, names, timeout)
     act: stack_removal.Removal = stack_removal.remove_keeping_volumes
     if volumes:
         act = functools.partial(stack_removal.remove_with_volumes, is_confirmed=yes, force=force)

@@ -19,7 +19,10 @@ from cli.waiting.deployment import check_role, show_object_changes
 from cli.waiting.drain import GONE, POLL_S
 from cli.waiting.manager_retry import read_from_leader
 from cli.waiting.status_line import StatusLine
+from common.errors import Invalid
 from common.model.extension_labels import STACK
+
+_DEFAULT_GRACE_S = 10
 
 Copies = list[dict[str, Any]]
 Removal = Callable[[Client, str], None]
@@ -36,15 +39,17 @@ def check_names(client: Client, names: Sequence[str]) -> None:
     stacks = {stack["Name"] for stack in client.get("/shoal/stacks")}
     services: dict[str, set[str]] = {}  # of the named stacks, also of removed ones
     for name in names:
-        if name in stacks:
-            found = client.get("/services", filters={"label": [f"{STACK}={name}"]})
-            services[name] = {service["Spec"]["Name"] for service in found}
-        elif left := _fetch_stored(client, name):
-            services[name] = {spec["Name"] for spec in left.get("StillRemoved", ())}
+        if (stored := _fetch_stored(client, name)) or name in stacks:
+            services[name] = {spec["Name"] for spec in stored.get("StillRemoved", ())}
     for name, stack in itertools.product(sorted(names - services.keys()), services):
-        for full in services[stack] & {name, f"{stack}_{name}"}:
-            remedy = "To remove one volume: shoal volume rm --all-nodes VOLUME"
-            if stack in stacks:
+        deployed = {spec["Name"] for spec in _service_specs(client, stack)}
+        known = services[stack] | deployed
+        in_checkout = _services_in_checkout(client, stack)
+        if known & in_checkout:  # otherwise, it is another project
+            known |= in_checkout
+        for full in known & {name, f"{stack}_{name}"}:
+            remedy = "It is not deployed. To remove one volume: shoal volume rm --all-nodes VOLUME"
+            if full in deployed:
                 remedy = (
                     f"To stop it: shoal stack stop {stack} {full.removeprefix(f'{stack}_')}\n"
                     f"To remove it: shoal service rm {full}"
@@ -52,6 +57,38 @@ def check_names(client: Client, names: Sequence[str]) -> None:
             raise CliError(
                 f"nothing was removed: {name} is not a stack, but a service of {stack}\n{remedy}"
             )
+
+
+def check_timeout(client: Client, stacks: Sequence[str], seconds: int) -> None:
+    """Raise CliError if a service would be killed before Compose's --timeout is over."""
+    for spec in (spec for stack in stacks for spec in _service_specs(client, stack)):
+        grace = spec["TaskTemplate"].get("ContainerSpec", {}).get("StopGracePeriod")
+        grace_s = _DEFAULT_GRACE_S if grace is None else grace / 10**9
+        if grace_s < seconds:
+            raise CliError(
+                f"nothing was removed: {spec['Name']} has only {grace_s:g} s to stop; deploy it "
+                f"with `stop_grace_period: {seconds}s`, or leave out --timeout"
+            )
+
+
+def _service_specs(client: Client, stack: str) -> list[dict[str, Any]]:
+    found = client.get("/services", filters={"label": [f"{STACK}={stack}"]})
+    return [service["Spec"] for service in found]
+
+
+def _services_in_checkout(client: Client, stack: str) -> set[str]:
+    """Return the full names of the services here. The cluster lacks those of inactive profiles."""
+    from cli.deploy.checkout import read_checkout  # slow to import, and rarely needed
+    from cli.deploy.remembered_options import GivenOptions
+    from common.compose.service_selection import service_sections
+
+    try:
+        checkout = read_checkout(
+            client, stack, GivenOptions(), overwrite_env=False, keep_env=False, trust_env=False
+        )
+    except (Invalid, CliError, click.UsageError, OSError):  # a removal needs no checkout
+        return set()
+    return {f"{stack}_{key}" for key in service_sections(checkout.project.tree)}
 
 
 def remove_if_present(remove: Removal, client: Client, stack: str) -> None:
@@ -81,8 +118,7 @@ def remove_keeping_volumes(client: Client, stack: str) -> None:
     if own:
         click.echo(f"Note: these volumes stay: {_places(own)}. {remedy}", err=True)
     if keeps_variables:
-        see = f"see: shoal stack env ls {stack}"
-        click.echo(f"Note: the stored variables stay as long as the volumes; {see}", err=True)
+        _note_kept(stack)
     elif not own or client.get("/shoal/whoami")["Role"] == "admin":
         _note_deleted(variables)  # to a role, they may only be hidden
     _note_others(copies, stack)
@@ -117,8 +153,11 @@ def remove_with_volumes(client: Client, stack: str, *, is_confirmed: bool, force
         except ApiError as error:
             errors.append(str(error))
             may_pass |= error.status != HTTPStatus.FORBIDDEN
-    if variables and not errors and not _stored_variables(client, stack):
-        _note_deleted(variables)
+    if variables and not errors:
+        if _stored_variables(client, stack):  # they may be the passwords of a volume that stays
+            _note_kept(stack)
+        else:
+            _note_deleted(variables)
     _note_others(before, stack)
     if may_pass:
         errors.append(f"not all volumes are gone; to finish: shoal stack rm --volumes {stack}")
@@ -168,6 +207,11 @@ def _stored_variables(client: Client, stack: str) -> list[str]:
     lines = [line for file in files for line in file.get("Variables", ()) if line.get("Text")]
     lines.sort(key=lambda line: (not line.get("IsPinned"), line["Name"]))
     return list(dict.fromkeys(line["Name"] for line in lines))
+
+
+def _note_kept(stack: str) -> None:
+    see = f"see: shoal stack env ls {stack}"
+    click.echo(f"Note: the stored variables stay as long as the volumes; {see}", err=True)
 
 
 def _note_deleted(variables: Sequence[str]) -> None:
