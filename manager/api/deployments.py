@@ -49,7 +49,7 @@ from manager.api import (
     stack_stop,
     stack_variables,
 )
-from manager.api.stacks import StackChanges, Stacks, remove_stack_object
+from manager.api.stacks import StackChanges, Stacks, put_service, remove_stack_object
 from manager.audit.change_recorder import record_changes
 from manager.deployments import (
     contents,
@@ -241,7 +241,20 @@ class Deployments:
         """Make all changes of a deployment or a rollback at once. `tx` is a copy of the store."""
         review = losses.review_proposal(tx, proposal)
         parts = self._write_at_once(tx, proposal, review.spec)
+        parts = tuple(self._plan_renewal(tx, proposal.request, part) for part in parts)
         return DryRun(parts, review.losses(tx))
+
+    def _plan_renewal(
+        self, tx: Tx, request: DeploymentRequest, part: StackObjectChange
+    ) -> StackObjectChange:
+        """Replace the tasks of an unchanged service in a dry run, if it gets new volumes."""
+        if part.action != "keep" or part.name not in request.renew_anon_volumes:
+            return part
+        service = tx.get(Service, part.id)
+        if service is None or not volume_renewal.renewable_volumes(service):
+            return part
+        put_service(tx, self._ids, service.spec, service, tx.now, None, force=True)
+        return replace(part, action="update", changed=("new anonymous volumes",), keys=None)
 
     def list_losses(self, proposal: Proposal) -> list[Loss]:
         """Return the losses of `dry_run` that the caller may see, without judging its rights."""
@@ -342,8 +355,7 @@ class Deployments:
             found = (text for service in services for text in warn(view, service))
             texts = [*found, *replica_counts.warnings(contents.unpack(deployment))]
             texts += protection_warnings.warnings(before, view, services)
-            if isinstance(request, DeploymentRequest):
-                texts += volume_renewal.warnings(before, request, services)
+            texts += volume_renewal.warnings(before, request, services)
             if not deployment.rollback_to:
                 texts += data_losses.warnings(before, spec)
             if deployment.state != RUNNING:  # a running one reports these at its end

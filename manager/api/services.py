@@ -37,7 +37,7 @@ from manager.access.label_permissions import without_sources
 from manager.api import admission, ingress_network, service_warnings
 from manager.api.list_filters import Filters, Test, apply_filters, parse_filter_choice
 from manager.audit.storage import current_author
-from manager.deployments import data_losses, version_changes
+from manager.deployments import data_losses, version_changes, volume_renewal
 from manager.deployments.one_off_jobs import check_no_conflicting_run
 from manager.orchestrator import update
 from manager.orchestrator.cron_jobs import start_next_run
@@ -112,7 +112,11 @@ class Services:
         )
         return await run_cpu_bound(
             volumes * _STEPS_A_VOLUME,
-            lambda: [*self.warnings(service.id), *self.route_warnings(before, [service.id])],
+            lambda: [
+                *self.warnings(service.id),
+                *self.route_warnings(before, [service.id]),
+                *volume_renewal.warnings(before, None, [service]),
+            ],
         )
 
     def history(self, ref: str) -> Sequence[tuple[Revision, ServiceSpec]]:

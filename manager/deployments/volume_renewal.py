@@ -8,12 +8,13 @@ from collections.abc import Iterable, Iterator
 from msgspec.structs import replace
 
 from common.ids import IdGenerator
-from common.model.deployment import Deployment, DeploymentRequest, DeploymentStep
+from common.model.deployment import Deployment, DeploymentOptions, DeploymentRequest, DeploymentStep
 from common.model.service import AnonymousVolume, Service
 from common.volumes import anonymous_volumes
 from manager.queries.ephemeral_data import spec_image
 from manager.specs import local_volumes
 from manager.store.view import View
+from manager.volume_rules.consumers import service_stack
 
 
 def renewable_volumes(service: Service | None) -> tuple[AnonymousVolume, ...]:
@@ -52,17 +53,20 @@ def _names_before_failures(view: View, rollback: Deployment, service: Service) -
     return names
 
 
-def warnings(before: View, request: DeploymentRequest, services: Iterable[Service]) -> list[str]:
+def warnings(
+    before: View, request: DeploymentOptions | None, services: Iterable[Service]
+) -> list[str]:
     """Say what becomes of the anonymous volumes of `services`, which have their new specs."""
     texts: list[str] = []
+    renewed = request.renew_anon_volumes if isinstance(request, DeploymentRequest) else ()
     for service in services:
         old = before.get(Service, service.id)
         if old is None or not old.anonymous_volumes:
             continue
-        if service.spec.name in request.renew_anon_volumes:
+        if service.spec.name in renewed:
             texts += _renewal_texts(old)
         elif spec_image(old.spec.task_template) != spec_image(service.spec.task_template):
-            texts += _new_image_texts(old, service, request.stack.name)
+            texts += _new_image_texts(old, service)
     return texts
 
 
@@ -80,7 +84,7 @@ def _renewal_texts(service: Service) -> Iterator[str]:
         )
 
 
-def _new_image_texts(old: Service, new: Service, stack: str) -> Iterator[str]:
+def _new_image_texts(old: Service, new: Service) -> Iterator[str]:
     container = local_volumes.with_kept_volumes(new.spec, old).task_template.container_spec
     kept = anonymous_volumes.given_names(container) if container else {}
     paths = [
@@ -89,9 +93,10 @@ def _new_image_texts(old: Service, new: Service, stack: str) -> Iterator[str]:
         if volume.target in kept and not volume.is_unwritten
     ]
     if paths:
-        name = new.spec.name
+        name, stack = new.spec.name, service_stack(new.spec)
         yield (
             f"{name} gets another image, and keeps what its tasks have written in "
-            f"{', '.join(paths)}; if that is a copy of the old code, set all files there aside: "
+            f"{', '.join(paths)}; if that is a copy of the old code, deploy this image with all "
+            "files there set aside: "
             f"shoal stack deploy --renew-anon-volumes {stack} {name.removeprefix(f'{stack}_')}"
         )

@@ -38,6 +38,16 @@ if TYPE_CHECKING:
 
 _IMAGES = "Images and builds"
 _SPECIAL = "Previews and Docker's socket"
+_renew_option = option_group(
+    "Mounted files and volumes",
+    click.option(
+        "-V",
+        "--renew-anon-volumes",
+        is_flag=True,
+        help="Give the services new anonymous volumes, and set the old ones aside. Stateful "
+        "services keep theirs.",
+    ),
+)
 
 # The fields of `ProjectOptions`
 _project_options = combine_options(
@@ -79,16 +89,7 @@ _project_options = combine_options(
     is_flag=True,
     help="If the deployment fails, go back to the last good one. The exit code is still 1.",
 )
-@option_group(
-    "Mounted files and volumes",
-    click.option(
-        "-V",
-        "--renew-anon-volumes",
-        is_flag=True,
-        help="Give the services new anonymous volumes, and set the old ones aside. Stateful "
-        "services keep theirs.",
-    ),
-)
+@_renew_option
 @option_group("Confirmation", compose_options.accept_option)
 @option_group(
     _IMAGES,
@@ -260,10 +261,13 @@ def _build(
 
 @click.command(cls=GroupedCommand)
 @_project_options
+@_renew_option
 @compose_options.verbose_option
 @click.option("--json", "as_json", is_flag=True, help="Print the plan as JSON.")
 @pass_client
-def plan(client: Client, /, verbose: bool, as_json: bool, **options: Any) -> None:
+def plan(
+    client: Client, /, renew_anon_volumes: bool, verbose: bool, as_json: bool, **options: Any
+) -> None:
     """Show what `stack deploy` would change.
 
     Lists what would be created, changed, removed and lost, and on which nodes the tasks would run.
@@ -286,6 +290,8 @@ def plan(client: Client, /, verbose: bool, as_json: bool, **options: Any) -> Non
             unbuilt = stack_builds.reuse_unchanged_images(
                 client, stack.spec, stack.builds, deployed.services
             )
+        if renew_anon_volumes:
+            loaded.request["RenewAnonVolumes"] = _services_to_renew(loaded, options["services"])
         answer = _planned(client, loaded)
     losses = [*consent.losses_in(answer), *loaded.losses]
     fmt.show_warnings({"Warnings": [doubt.text for doubt in loaded.doubts]})

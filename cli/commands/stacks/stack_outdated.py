@@ -46,7 +46,7 @@ class _DeployedImage(NamedTuple):
 @click.argument("name", metavar="[STACK]", required=False)
 @pass_client
 def outdated(client: Client, every: bool, output: str, name: str | None) -> None:
-    """List the images whose tags have moved since they were deployed.
+    """List the deployed images whose tags have moved.
 
     Each has the command that takes the new image. Without STACK, checks all stacks. Needs no
     checkout, and pulls and changes nothing. An image that cannot be compared has the status

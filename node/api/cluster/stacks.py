@@ -24,6 +24,7 @@ from common.model.deployment import (
     RollbackRequest,
     ServiceSelection,
 )
+from common.model.service import Service
 from common.model.stack import StackObjectChange, StackSpec
 from node.api.cluster import data_loss_warnings, spec_validation
 from node.api.cluster.leader_routing import while_leading
@@ -162,25 +163,31 @@ class StackRoutes:
 
         For a new stack, also return its decisions.
         """
+        from manager.deployments import volume_renewal
         from manager.inspection.inspect_stack import inspect_stack  # only managers need it
-        from manager.queries.stacks import stack_names
+        from manager.queries.stacks import stack_names, stack_objects
 
         manager = leading_manager(self._daemon)
         deployments = manager.api.deployments
         name = proposal.spec.name
-        is_new = name not in stack_names(manager.store.view())
+        before = manager.store.view()
+        is_new = name not in stack_names(before)
+        volume_warnings: list[str] = []
         losses: list[Loss] = []
         of_new_stack: dict[str, object] = {}
 
         def change(tx: "Tx") -> Sequence[StackObjectChange]:
             result = deployments.dry_run(tx, proposal)
             losses.extend(result.losses)
+            services = stack_objects(tx, name, Service)
+            volume_warnings.extend(volume_renewal.warnings(before, proposal.request, services))
             if is_new:
                 visible = manager.store.visible_view(tx)
                 of_new_stack["Decisions"] = inspect_stack(visible, tx, name, {})
             return result.parts
 
         plan = await self._plan(change, proposal.spec if proposal.target is None else None)
+        plan["Warnings"] = [*plan["Warnings"], *volume_warnings]
         return plan | {"Losses": _to_json(losses)} | of_new_stack
 
     async def _prepare(self, request: web.Request, asked: DeploymentRequest) -> "Proposal":

@@ -190,3 +190,18 @@ async def test_a_volume_that_release_0_7_left_unused_hides_no_code(monkeypatch, 
         assert aside.exists() != origin_is_known
         await cluster.shoal("stack rm --volumes blog")
         assert not aside.exists()
+
+
+async def test_plans_updates_and_rollbacks_name_copied_code_too():
+    async with cluster_with_blog() as cluster:
+        await deploy_blog(cluster, 1)
+        await deploy_blog(cluster, 2)
+        plan = (await cluster.shoal("stack plan -V blog")).output
+        assert "stay in volume blog_web-www" in plan
+        assert "Nothing differs" not in plan
+        for line in (
+            "stack rollback blog",
+            "stack plan blog",
+            "service update --image blog:2 blog_web",
+        ):
+            assert (await cluster.shoal(line)).output.count("--renew-anon-volumes blog web") == 1
