@@ -41,13 +41,13 @@ def downgrade_warnings(service: Service) -> list[str]:
     if not program or not may_set_dump_aside(service.spec.labels, new, writer or program):
         return []
     versions = zip(version, old_version, strict=False)
-    is_older = next((now < before for now, before in versions if now != before), False)
+    is_downgrade = next((now < before for now, before in versions if now != before), False)
     change = "goes back to an older version" if program == writer else "gets another version"
     return [
         f"{service.spec.name} {change}; if that cannot read its dump, it "
         f"starts empty, and the dump stays in volume {volume.name} as set-aside-TASK.rdb"
         for volume in service.anonymous_volumes
-        if volume.is_mounted and (is_older or program != writer)
+        if volume.is_mounted and (is_downgrade or program != writer)
     ]
 
 

@@ -3,8 +3,6 @@
 import contextlib
 import logging
 import os
-import re
-from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -12,11 +10,11 @@ from common.asyncio_tasks import run_in_thread_shielded
 from common.disk import atomic_files
 from common.errors import ShoalError, describe_error
 from common.model.task import Task
+from common.volumes.redis_formats import HEADER_BYTES, is_too_new, writing_program
 from common.volumes.redis_persistence import (
     find_persistence,
     may_be_cache,
     may_set_dump_aside,
-    tag_version,
 )
 from worker.agent import container_config, inherited_files
 from worker.engine.model.container import Container
@@ -29,28 +27,6 @@ log = logging.getLogger(__name__)
 _DUMP = "dump.rdb"
 _AOF = "appendonlydir"
 _DATA = "data"  # the working directory of the official images, of which newer ones have no VOLUME
-_HEADER_BYTES = 64
-# The format's number, and the first auxiliary field, which has the version of the writer
-_HEADER = re.compile(rb"(?:REDIS|VALKEY)(\d{3,4})\xfa.(redis|valkey)-ver.(\d+)\.(\d+)", re.DOTALL)
-_VARIABLE = re.compile(r"(REDIS|VALKEY)_(?:VERSION=|DOWNLOAD_URL=.*[/-])(\d+)\.(\d+)")
-# The newest format that each version reads
-_FORMATS = {"redis": {(5, 0): 9, (7, 0): 10, (7, 2): 11, (7, 4): 12}, "valkey": {(7, 2): 11}}
-
-
-def is_too_new(header: bytes, image: str, image_env: Iterable[str]) -> bool:
-    """Say whether a later version than that of `image` has written a dump, in a later format."""
-    dump = _HEADER.match(header)
-    program, version = tag_version(image)
-    for stated in filter(None, map(_VARIABLE.match, image_env)):
-        program, version = stated[1].lower(), (int(stated[2]), int(stated[3]))
-    if dump is None or not program:
-        return False
-    if any(since <= version and int(dump[1]) <= most for since, most in _FORMATS[program].items()):
-        return False
-    writer = int(dump[3]), int(dump[4])
-    if dump[2].decode() != program:
-        return True
-    return writer[: len(version)] > version
 
 
 async def set_aside_unusable(engine: "Engine", task: Task, container: Container) -> None:
@@ -67,8 +43,8 @@ async def set_aside_unusable(engine: "Engine", task: Task, container: Container)
     image_env = [entry for entry in container.config.env or () if entry not in spec.env]
 
     def is_unreadable(header: bytes) -> bool:
-        dump = _HEADER.match(header)
-        is_allowed = dump is not None and may_set_dump_aside(labels, spec, dump[2].decode())
+        writer = writing_program(header)
+        is_allowed = bool(writer) and may_set_dump_aside(labels, spec, writer)
         return is_allowed and is_too_new(header, spec.image, image_env)
 
     def set_aside() -> None:
@@ -120,7 +96,7 @@ def _read_header(dump: Path) -> bytes:
             return b""
         descriptor = os.open(dump, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
         try:
-            return os.read(descriptor, _HEADER_BYTES)
+            return os.read(descriptor, HEADER_BYTES)
         finally:
             os.close(descriptor)
     except OSError:

@@ -76,7 +76,9 @@ async def test_stop_and_start_keep_order_files_replicas_and_addresses():
         assert (await output_of(cluster, "stack services shop")).count("0/0 (stopped)") == 4
         assert "stopped" in await output_of(cluster, "route ls")
         await asyncio.sleep(70)
-        assert "is stopped" in await output_of(cluster, "why --check")
+        why = await output_of(cluster, "why --check")
+        assert "is stopped" in why
+        assert "shoal stack start shop" in why
         assert not cluster.view().find(Incident)
 
         started.clear()

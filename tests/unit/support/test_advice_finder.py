@@ -158,6 +158,8 @@ TESTS = {
     "unit/cli/commands/volumes/test_volume_move.py::test_ctrl_c_only_ends_the_wait": (
         "volume wait",
     ),
+    "sim/cluster/test_stopped_stacks.py::"
+    "test_stop_and_start_keep_order_files_replicas_and_addresses": ("stack start",),
     "unit/cli/commands/monitoring/test_top.py::test_top_restores_the_terminal": ("top",),
     "unit/cli/host_check/test_check.py::test_exit_code_is_1_if_there_is_an_error": ("check",),
 }

@@ -2,7 +2,7 @@
 
 import pytest
 
-from worker.agent.redis_dumps import is_too_new
+from common.volumes.redis_formats import is_too_new
 
 REDIS_8 = b"REDIS0012\xfa\x09redis-ver\x058.0.2"
 VALKEY_9 = b"VALKEY080\xfa\x0avalkey-ver\x059.0.0"
