@@ -127,7 +127,9 @@ async def _follow_image(
     await volumes.prepare(container, point, follows_image=True)
     # Release 0.7.0 left a volume unused while the image had code there. Its code must not return.
     last = next((other for other in earlier_containers(engine, task) if other.has_run), None)
-    was_unused = last is not None and anonymous_volumes.is_renewed(_mount_at(last, point))
+    if last is None or not anonymous_volumes.is_renewed(_mount_at(last, point)):
+        return
+    was_unused = reported_volumes(last).get(point.destination) != point.name
     if was_unused and not point.anonymous and await volumes.hides_image(container, point):
         name = await volumes.set_aside(container, point)
         log.warning("task %s: older files of %s are now in %s", task.name, point.destination, name)
@@ -185,12 +187,10 @@ def anonymous_points(container: Container) -> list[MountPoint]:
         return []
     mounts = container.host_config.mounts or ()
     written = {mount.source for mount in mounts if not anonymous_volumes.is_kept(mount)}
-    renewed = {mount.target for mount in mounts if anonymous_volumes.is_renewed(mount)}
     return [
         point
         for point in container.record.mounts
         if point.type == "volume" and point.driver == "local" and point.name not in written
-        if point.destination not in renewed
     ]
 
 
