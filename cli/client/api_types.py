@@ -176,8 +176,6 @@ class DeployedService(TypedDict):
     HasCause: NotRequired[bool]  # the same
     WaitsForNode: NotRequired[bool]  # from release 0.8.0 on
     Starts: NotRequired[bool]  # the same
-    IsStopped: NotRequired[bool]  # the same
-    IsScaledToZero: NotRequired[bool]  # the same
 
 
 class ServiceVerdict(TypedDict):
@@ -210,6 +208,9 @@ class Deployment(TypedDict):
     Notes: list[str]
     Parts: list[StackObjectChange]
     Services: list[DeployedService]
+    IsUntried: NotRequired[bool]  # from release 0.8.0 on
+    Stopped: NotRequired[list[str]]  # the same
+    ScaledToZero: NotRequired[list[str]]  # the same
     Warnings: NotRequired[list[str]]
 
 

@@ -314,13 +314,13 @@ def describe_success(stack: str, deployment: Deployment) -> str:
     title = f"Deployment {deployment['Number']} of {stack}"
     back = f" with the specs of {deployment['RollbackTo']}" if deployment["RollbackTo"] else ""
     services = deployment["Services"]
-    stopped = [service["Name"] for service in services if service.get("IsStopped")]
-    if stopped and len(stopped) == len(services):
+    stopped = sorted(deployment.get("Stopped", ()))
+    if services and all(service["Name"] in stopped for service in services):
         return f"{title} is stored{back}, and runs after: shoal stack start {stack}"
     line = f"{title} runs{back}."
     if stopped:
         line += f" Stopped: {', '.join(stopped)}."
-    if empty := [service["Name"] for service in services if service.get("IsScaledToZero")]:
+    if empty := sorted(deployment.get("ScaledToZero", ())):
         line += f" Scaled to 0: {', '.join(empty)}."
     return line
 
@@ -403,7 +403,7 @@ def describe_service_states(deployment: Deployment) -> list[str]:
     """Return a line for each state in which a failed deployment has left its services."""
     groups: dict[str, list[str]] = {}
     for one in deployment["Services"]:
-        if one.get("IsStopped"):
+        if one["Name"] in deployment.get("Stopped", ()):
             groups.setdefault("still stopped", []).append(one["Name"])
         if not one["IsChanged"] and not one["IsOneTime"]:
             continue

@@ -78,6 +78,7 @@ class Guarded extends Component<{ children: ComponentChildren }, { error: string
 function Page(): JSX.Element {
   const [name = "overview", object, rest] = usePlace();
   const { lost, refused, warnings, caller, isLoaded, problems, connection } = useCluster();
+  const severity = problems.some((problem) => problem.Severity === "error") ? "" : "mild";
   const rights = rightsOf(caller);
   const isOpen = ({ role }: View): boolean => role === undefined || rights.may(role);
   const [isJumping, setJumping] = useState(false);
@@ -110,7 +111,7 @@ function Page(): JSX.Element {
             isOpen(each) && (
               <a key={id} href={hrefOf(id)} aria-current={view === each ? "page" : undefined}>
                 {each.title}
-                {id === "problems" && problems.length > 0 && <b class="count">{problems.length}</b>}
+                {id === "problems" && problems.length > 0 && <b class={`count ${severity}`}>{problems.length}</b>}
               </a>
             ),
         )}

@@ -8,6 +8,7 @@ from common.docker.list_filters import has_label, id_matches, parse_bool
 from common.errors import Conflict, Invalid
 from common.model import proxy_network
 from common.model.caller_context import acting_as
+from common.model.extension_labels import STACK
 from common.model.network import Network
 from common.model.node import Availability, Node
 from common.model.service import Service
@@ -115,6 +116,10 @@ class Tasks:
             and slot in (None, task.slot)
             and node_id in ("", task.node_id)
         ]
+        if not found and service.stopped_at is not None:
+            name = service.spec.name
+            start = f"shoal stack start {service.spec.labels.get(STACK)} {name}"
+            raise Conflict(f"service {name} is stopped; to start it, run: {start}")
         if not found:
             place = f" in slot {slot}" if slot is not None else f" on node {node}" if node else ""
             raise Conflict(

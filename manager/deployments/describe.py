@@ -12,7 +12,8 @@ from common.model.stack import StackObjectChange
 from common.model.task import Task
 from common.readiness_verdict import VerdictState
 from common.reason_codes import NODE_WAITS
-from manager.deployments import contents
+from manager.deployments import contents, untried_deployments
+from manager.queries.stacks import stack_objects
 from manager.specs import revisions
 from manager.store.view import View
 from manager.verdicts import progress
@@ -34,9 +35,6 @@ class DeployedServiceInfo(Model, frozen=True, kw_only=True):
     is_changed: bool
     is_one_time: bool
     starts: bool  # it was stopped before
-    # These two are about the service as it is now.
-    is_stopped: bool
-    is_scaled_to_zero: bool
     before: int
 
 
@@ -44,6 +42,7 @@ class DeploymentInfo(Model, frozen=True, kw_only=True):
     number: int
     state: str
     verdict: VerdictState
+    is_untried: bool  # it has changed only stopped services, which have not run since
     created_at: dt.datetime
     finished_at: dt.datetime | None
     by: str
@@ -56,6 +55,9 @@ class DeploymentInfo(Model, frozen=True, kw_only=True):
     notes: tuple[str, ...]
     parts: tuple[StackObjectChange, ...]
     services: tuple[DeployedServiceInfo, ...]
+    # These two name services of the stack as it is now, also those that the deployment left out.
+    stopped: tuple[str, ...]
+    scaled_to_zero: tuple[str, ...]
 
 
 def describe_deployment(view: View, deployment: Deployment, now: dt.datetime) -> DeploymentInfo:
@@ -70,7 +72,6 @@ def describe_deployment(view: View, deployment: Deployment, now: dt.datetime) ->
         if deployment.state == RUNNING:
             found = with_wait(view, progress.evaluate_deploy_step(view, step, now), now)
         update = found.service.update_status if found.service and not found.is_ready else None
-        current = view.get(Service, step.service_id)
         return DeployedServiceInfo(
             name=step.name,
             status=found.text,
@@ -83,15 +84,15 @@ def describe_deployment(view: View, deployment: Deployment, now: dt.datetime) ->
             is_changed=step.is_changed,
             is_one_time=step.is_one_time,
             starts=step.starts,
-            is_stopped=current is not None and current.stopped_at is not None,
-            is_scaled_to_zero=current is not None and progress.is_scaled_to_zero(current),
             before=step.before,
         )
 
+    current = stack_objects(view, deployment.stack, Service)
     return DeploymentInfo(
         number=deployment.number,
         state=deployment.state,
         verdict=deployment.verdict,
+        is_untried=untried_deployments.is_untried(view, deployment),
         created_at=deployment.created_at,
         finished_at=deployment.finished_at,
         by=deployment.by,
@@ -104,6 +105,10 @@ def describe_deployment(view: View, deployment: Deployment, now: dt.datetime) ->
         notes=deployment.notes,
         parts=tuple(map(_without_digests, contents.unpack(deployment).parts)),
         services=tuple(map(service, deployment.steps)),
+        stopped=tuple(each.spec.name for each in current if each.stopped_at),
+        scaled_to_zero=tuple(
+            each.spec.name for each in filter(progress.is_scaled_to_zero, current)
+        ),
     )
 
 

@@ -15,6 +15,10 @@ from manager.store.view import Tx, View
 from manager.verdicts import progress
 
 
+def is_untried(view: View, deployment: Deployment) -> bool:
+    return bool(_untried_steps(view, deployment))
+
+
 def resume(tx: Tx, stack: str, starting: Collection[str]) -> int:
     """Let the deployer judge the last deployment, if the services with these ids will try it.
 

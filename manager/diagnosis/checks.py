@@ -44,6 +44,7 @@ from manager.diagnosis.shortage_problems import (
     put_shortages_first,
     shortage_problems,
 )
+from manager.diagnosis.stopped_stacks import stopped_stack_problems
 from manager.diagnosis.volume_change_problems import volume_change_problems
 from manager.routes import proxy_service
 from manager.routes.monitor import RouteMonitor
@@ -61,6 +62,7 @@ CHECKS: Sequence[Check] = (
     connectivity_problems,
     node_problems,
     service_problems,
+    stopped_stack_problems,
     crash_problems,
     port_problems,
     maintenance_problems,

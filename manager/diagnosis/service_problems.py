@@ -6,7 +6,6 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from common.model.extension_labels import STACK
 from common.model.node import Node, NodeState
 from common.model.remedy import command
 from common.model.service import Service
@@ -96,23 +95,13 @@ def check_service(
     # The client of a run hears of its problems.
     if service.pending_delete or is_one_off_run(service):
         return
-    if service.stopped_at is not None:
-        yield _stopped_problem(service)
+    if service.stopped_at is not None:  # `stopped_stacks.py` has one entry for its stack
         return
     for problem in _of_service(survey, service, tasks, status, history):
         unmet = dependencies.find_unmet(survey.view, service)
         names = tuple(other.spec.name for _, other in unmet if other is not None)
         nodes = problem.nodes or _troubled_nodes(survey.view, service, tasks)
         yield replace(problem, waits_for=names, nodes=nodes)
-
-
-def _stopped_problem(service: Service) -> Problem:
-    """Return a warning, so that the service is not forgotten. It raises no alert."""
-    stack = service.spec.labels.get(STACK, "")
-    remedy = "to start it: " + command("stack", "start", stack, service.spec.name)
-    return Problem.for_service(
-        service, "is stopped", remedy, severity="warning", since=service.stopped_at
-    )
 
 
 def _troubled_nodes(view: View, service: Service, tasks: Sequence[Task]) -> tuple[str, ...]:

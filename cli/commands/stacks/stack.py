@@ -21,6 +21,7 @@ from cli.commands.stacks.stack_deployments import (
 from cli.commands.stacks.stack_name import optional_stack_argument
 from cli.flags import flag_types
 from cli.flags.compose_flags import ignored_flags
+from cli.flags.stop_timeout import timeout_option
 from cli.output import format as fmt
 from cli.output.command_helpers import for_each_ref, list_options, pass_client
 from cli.output.logs import log_options
@@ -182,7 +183,7 @@ def logs(
     help="Do not ask. Ignore missing stacks, and old copies of volumes on nodes that are down.",
 )
 @click.option("-y", "--yes", is_flag=True, help="Do not ask before removing volumes.")
-@click.option("-t", "--timeout", type=click.IntRange(0), default=0, metavar="SECONDS", hidden=True)
+@timeout_option
 @ignored_flags("--remove-orphans")
 @click.argument("names", metavar="STACK...", nargs=-1, required=True)
 @pass_client

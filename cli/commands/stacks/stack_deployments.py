@@ -289,7 +289,7 @@ def history(client: Client, style: str, name: str, number: int | None) -> None:
             one["Number"],
             f"{fmt.time_since(one['CreatedAt'])} ago",
             output.deployment_author(one),
-            output.deployment_outcome(one),
+            _state(one),
             _changed(name, one),
             _message(one),
         )
@@ -306,6 +306,10 @@ def history(client: Client, style: str, name: str, number: int | None) -> None:
     if found["Changes"] and style == "table":
         click.echo(f"\nChanged since deployment {output.last_deployment_number(found)}:")
         show_object_changes(found["Changes"], verbose=False)
+
+
+def _state(deployment: Deployment) -> str:
+    return "stored" if deployment.get("IsUntried") else output.deployment_outcome(deployment)
 
 
 def _changed(stack: str, deployment: Deployment) -> str:
@@ -329,7 +333,7 @@ def _show_one(deployment: Deployment) -> None:
     lines = [
         f"Deployment {deployment['Number']}, {fmt.time_since(deployment['CreatedAt'])} ago{by}",
         _message(deployment),
-        ": ".join(filter(None, (output.deployment_outcome(deployment), deployment["Error"]))),
+        ": ".join(filter(None, (_state(deployment), deployment["Error"]))),
     ]
     if task := deployment["FailedTask"]:
         lines.append(f"For its log, run: shoal service logs {task}")

@@ -40,7 +40,9 @@ def kill(client: Client, signal: str | None, stack: str, names: tuple[str, ...])
         except ApiError as error:
             errors.append(str(error))
             continue
-        if names and not tasks:
+        if names and not tasks and service.get("StoppedAt"):
+            errors.append(f"{name} is stopped; to start it, run: shoal stack start {stack} {name}")
+        elif names and not tasks:
             errors.append(f"{name} has no running task; see: shoal stack ps {stack}")
         for task in tasks:
             if task["Error"]:
@@ -50,6 +52,8 @@ def kill(client: Client, signal: str | None, stack: str, names: tuple[str, ...])
                 is_sent = True
     if errors:
         raise CliError("\nError: ".join(dict.fromkeys(errors)))
+    if not is_sent and services and all(service.get("StoppedAt") for service in services):
+        raise CliError(f"stack {stack} is stopped; to start it, run: shoal stack start {stack}")
     if not is_sent:
         raise CliError(f"stack {stack} has no running task; see: shoal stack ps {stack}")
     if signal is None:

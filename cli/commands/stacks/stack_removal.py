@@ -13,6 +13,7 @@ from cli.client.client import Client
 from cli.client.errors import ApiError, CliError
 from cli.commands.volumes import volume_copies
 from cli.deploy import consent
+from cli.flags.stop_timeout import check_grace_periods
 from cli.output import format as fmt
 from cli.output.views.local_volumes import fetch_volume_copies
 from cli.waiting.deployment import check_role, show_object_changes
@@ -21,8 +22,6 @@ from cli.waiting.manager_retry import read_from_leader
 from cli.waiting.status_line import StatusLine
 from common.errors import Invalid
 from common.model.extension_labels import STACK
-
-_DEFAULT_GRACE_S = 10
 
 Copies = list[dict[str, Any]]
 Removal = Callable[[Client, str], None]
@@ -61,14 +60,8 @@ def check_names(client: Client, names: Sequence[str]) -> None:
 
 def check_timeout(client: Client, stacks: Sequence[str], seconds: int) -> None:
     """Raise CliError if a service would be killed before Compose's --timeout is over."""
-    for spec in (spec for stack in stacks for spec in _service_specs(client, stack)):
-        grace = spec["TaskTemplate"].get("ContainerSpec", {}).get("StopGracePeriod")
-        grace_s = _DEFAULT_GRACE_S if grace is None else grace / 10**9
-        if grace_s < seconds:
-            raise CliError(
-                f"nothing was removed: {spec['Name']} has only {grace_s:g} s to stop; deploy it "
-                f"with `stop_grace_period: {seconds}s`, or leave out --timeout"
-            )
+    specs = (spec for stack in stacks for spec in _service_specs(client, stack))
+    check_grace_periods(specs, seconds, "nothing was removed")
 
 
 def _service_specs(client: Client, stack: str) -> list[dict[str, Any]]:

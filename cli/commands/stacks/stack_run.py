@@ -49,6 +49,12 @@ _LOST = (
 @click.option(
     "--entrypoint", metavar="COMMAND", help="Replace the entrypoint ('': run without one)."
 )
+@click.option(
+    "--resolve-image",
+    type=click.Choice(("always", "never")),
+    help="Whether to look up the image of a service that is not deployed (default: yes, unless "
+    "the stack's images were deployed without digests).",
+)
 @ignored_flags("--rm", "-i", "--interactive", "-t", "--tty", "--no-deps", "--quiet-pull")
 @ignored_flags("--remove-orphans")
 @click.argument("stack")
@@ -62,6 +68,7 @@ def run_in_stack(
     user: str,
     workdir: str,
     entrypoint: str | None,
+    resolve_image: str | None,
     stack: str,
     service: str,
     command: tuple[str, ...],
@@ -89,14 +96,14 @@ def run_in_stack(
     if tty:
         size = shutil.get_terminal_size()
         config["ConsoleSize"] = [size.lines, size.columns]
-    end = _relay(client, _create(client, stack, config), tty=tty)
+    end = _relay(client, _create(client, stack, config, resolve_image), tty=tty)
     if end.get("Error"):
         click.echo(f"Error: {end['Error']}", err=True)
         return end.get("ExitCode") or 1
     return int(end["ExitCode"])
 
 
-def _create(client: Client, stack: str, config: dict[str, Any]) -> str:
+def _create(client: Client, stack: str, config: dict[str, Any], resolve_image: str | None) -> str:
     path = f"/shoal/stacks/{stack}/run"
     try:
         return str(client.post(path, config)["Id"])
@@ -106,7 +113,8 @@ def _create(client: Client, stack: str, config: dict[str, Any]) -> str:
         # Imported here, as only this case needs YAML.
         from cli.commands.stacks.stack_run_profile import load_inactive_service
 
-        if (spec := load_inactive_service(client, stack, config["Service"])) is None:
+        spec = load_inactive_service(client, stack, config["Service"], resolve_image)
+        if spec is None:
             raise
     return str(client.post(path, config | {"Stack": spec})["Id"])
 

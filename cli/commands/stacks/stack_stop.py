@@ -6,7 +6,9 @@ import click
 
 from cli.client.client import Client
 from cli.commands.stacks.stack_deployments import WaitOptions, await_success
+from cli.commands.stacks.stack_services import fetch_stack_services, select_services
 from cli.flags.option_groups import combine_options
+from cli.flags.stop_timeout import check_grace_periods, timeout_option
 from cli.output import format as fmt
 from cli.output.command_helpers import pass_client
 from cli.waiting.manager_retry import ask_leader
@@ -23,14 +25,21 @@ _parameters = combine_options(
 
 @click.command()
 @_parameters
+@timeout_option
 @pass_client
-def stop(client: Client, detach: bool, quiet: bool, stack: str, names: tuple[str, ...]) -> None:
+def stop(
+    client: Client, detach: bool, quiet: bool, timeout: int, stack: str, names: tuple[str, ...]
+) -> None:
     """Stop a stack's services, and keep their containers.
 
-    A service stops after those that depend on it. Files, numbers of replicas and addresses stay,
-    and routes show the maintenance page until `stack start` or `stack deploy` (default: all
-    services).
+    Services stop in the reverse order of depends_on, so an app stops before its database. Files,
+    numbers of replicas and addresses stay, and routes show the maintenance page until `stack start`
+    or `stack deploy` (default: all services).
     """
+    if timeout:
+        chosen = select_services(fetch_stack_services(client, stack), stack, names)
+        specs = (service["Spec"] for service in chosen if not service.get("StoppedAt"))
+        check_grace_periods(specs, timeout, "nothing was stopped")
     _request(client, stack, "stop", names, detach=detach, quiet=quiet)
 
 

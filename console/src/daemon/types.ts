@@ -287,6 +287,8 @@ export interface Deployment {
   Message?: string;
   State: "running" | "succeeded" | "failed" | "overtaken";
   Verdict?: Verdict;
+  /** It has changed only stopped services, which have not run since. */
+  IsUntried?: boolean;
   Error?: string;
   /** The id of the task that made it fail. */
   FailedTask?: string;

@@ -35,6 +35,7 @@ export function useHistory(stack: string | undefined, rows: readonly ServiceRow[
 
 /** A deployment that runs is not done, so it is not green like a task that runs. */
 export function DeploymentState({ deployment }: { deployment: Deployment }): JSX.Element {
+  if (deployment.IsUntried === true) return <State name="stored" />;
   const state = deployment.Verdict === "unverified" ? deployment.Verdict : deployment.State;
   return <State name={state === "running" ? "updating" : state}>{state}</State>;
 }

@@ -64,7 +64,7 @@ export function Overview(): JSX.Element {
                 <span>
                   <a href={placeOf(problem)}>{problem.Name}</a> <bdi>{problem.Text}</bdi>
                   <small class="below">
-                    <bdi>{problem.Reasons[0]}</bdi>
+                    <bdi>{problem.Reasons[0] ?? (problem.Kind === "stack" && problem.Remedy)}</bdi>
                   </small>
                 </span>
                 <State name={problem.Severity} />

@@ -33,7 +33,8 @@ export function Service({ name, rest = "" }: { name: string; rest: string | unde
   if (row === undefined) {
     return <Empty>{cluster.isLoaded ? `There is no service ${name}.` : "Loading …"}</Empty>;
   }
-  const problems = cluster.problems.filter((problem) => problem.ID === row.ID);
+  // Stopped services share one entry, whose id is the name of their stack.
+  const problems = cluster.problems.filter(({ ID: id }) => id === row.ID || (row.Stopped === true && id === row.Stack));
   const button = (title: string, action: ServiceAction): JSX.Element => (
     <button type="button" class={action === "remove" ? "danger" : ""} onClick={() => setChange(action)}>
       {title}

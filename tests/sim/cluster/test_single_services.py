@@ -147,3 +147,16 @@ async def test_a_service_of_an_inactive_profile_runs_without_a_deployment(
     assert "not found" in await output_of(cluster, "stack run shop sede", code=1, **sender)
     if sender:
         assert "CapabilityAdd" in await output_of(cluster, "stack run shop root", code=1, **sender)
+
+
+@pytest.mark.parametrize(("deployed", "other"), [("never", "always"), ("always", "never")])
+async def test_an_inactive_service_is_looked_up_like_its_stack(
+    cluster, monkeypatch, deployed, other
+):
+    monkeypatch.setattr(stack_run, "_relay", lambda *_, **__: {"ExitCode": 0})
+    file = {"web": {"image": "web:1"}, "seed": {"image": "seed:1", "profiles": ["tools"]}}
+    await deploy(cluster, f"--resolve-image {deployed} shop", file)
+    cluster.registry.is_down = True  # so a lookup prints a warning with the image
+    for flag, when in (("", deployed), (f"--resolve-image {other}", other)):
+        output = await output_of(cluster, f"stack run {flag} shop seed")
+        assert ("seed:1" in output) == (when == "always")

@@ -68,7 +68,9 @@ async def test_stop_and_start_keep_order_files_replicas_and_addresses():
         db.write("/data/rows", "1")
         endpoint = services(cluster)["shop_web"].endpoint
 
-        await cluster.shoal("stack stop shop")
+        assert "stop_grace_period: 60s" in await output_of(cluster, "stack stop -t 60 shop", code=1)
+        assert own_files(cluster) == files
+        await cluster.shoal("stack stop -t 1 shop")
         assert not running(cluster)
         assert db.ended_s >= max(web.ended_s for web in webs)
         assert cluster.proxies.visit("shop.test").status == 503
@@ -77,8 +79,12 @@ async def test_stop_and_start_keep_order_files_replicas_and_addresses():
         assert "stopped" in await output_of(cluster, "route ls")
         await asyncio.sleep(70)
         why = await output_of(cluster, "why --check")
-        assert "is stopped" in why
-        assert "shoal stack start shop" in why
+        assert why.count("is stopped") == 1
+        assert "shoal stack start shop\n" in why
+        assert "shop: is stopped" in await output_of(cluster, "why shop_web")
+        for command in ("exec shop web true", "kill shop web", "kill shop"):
+            refusal = await output_of(cluster, f"stack {command}", code=1)
+            assert "is stopped; to start it, run: shoal stack start shop" in refusal
         assert not cluster.view().find(Incident)
 
         started.clear()
@@ -107,7 +113,9 @@ async def test_only_a_deployment_from_a_checkout_starts_a_stack():
         output = await output_of(cluster, "stack env set shop KEY=new")
         assert output.endswith("runs after: shoal stack start shop\n")
         assert not started
+        assert " stored " in await output_of(cluster, "stack history shop")
         await cluster.shoal("stack start shop web")
+        assert " stored " not in await output_of(cluster, "stack history shop")
         assert names(started) == ["db", "migrate", "web"]
         assert started[2].env["KEY"] == "new"
         assert {row["State"] for row in await json_rows(cluster, "stack history shop")} == {
@@ -133,6 +141,9 @@ async def test_a_role_stops_single_services_of_its_own_stack():
         await cluster.shoal("stack stop shop db", caller=deploy_role("shop"))
         only_process(cluster, "shop_app").exit(1)
         await cluster.until(lambda: names(running(cluster)) == ["app"])
+        assert "shop: is partly stopped (shop_db)" in await output_of(cluster, "why shop")
+        output = await output_of(cluster, "stack up --no-deps shop app")
+        assert output.endswith("runs. Stopped: shop_db.\n")
         await cluster.shoal("stack start shop", caller=deploy_role("shop"))
         assert len(running(cluster)) == 2
         assert "stopped" in await output_of(cluster, "audit")
