@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping
 import msgspec
 from msgspec.structs import replace
 
+from cli.deploy import held_variables
 from cli.deploy.stored_project import load_stored_project
 from common.compose import service_selection, yaml_document
 from common.compose.container_spec import Spec
@@ -53,6 +54,13 @@ def merged_fields(whole: Spec, project: Project, deployed: DeployedStack, taken:
         build_digests={key: one for key, one in old.build_digests.items() if key in others}
         | {key: one for key, one in new.build_digests.items() if key in taken["services"]},
     )
+    held = tuple(
+        line
+        for key in sorted(others if template is not None else ())
+        for line in held_variables.find(key, _only(stored, {"services": {key}}), old, inputs)
+    )
+    unseen = {line.name for line in held}.intersection(old.untrusted)
+    inputs = replace(inputs, held=held, untrusted=tuple(sorted(unseen.union(inputs.untrusted))))
     return {"Source": source, "Inputs": to_builtins(inputs)}
 
 

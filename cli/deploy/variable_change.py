@@ -79,10 +79,15 @@ def todays_variables(earlier: StackInputs, today: StackInputs) -> StackInputs:
         pinned = {pin.name: pin for pin in pins}
         files[path] = tuple(pinned.get(line.name, line) for line in files[path])
     set_names = {line.name for line in files.get(PROJECT, ()) if line.is_pinned}
+    shell = {name: value for name, value in earlier.shell.items() if name not in set_names}
     return replace(
         earlier,
         files=tuple(EnvFile(path=path, variables=files[path]) for path in sorted(files)),
-        shell={name: value for name, value in earlier.shell.items() if name not in set_names},
+        shell=shell,
+        held=(
+            *(line for line in earlier.held if line.name in shell),
+            *(line for line in today.held if line.name not in shell),
+        ),
         untrusted=tuple(sorted({*earlier.untrusted, *today.untrusted})),
     )
 

@@ -97,6 +97,25 @@ class EnvStore:
         self.untrusted |= {v for v in found if v.name in names and (v.name, v.text) not in own}
         return found
 
+    def held_lines(self, service: str, key: str) -> dict[str, EnvLine]:
+        """Return the earlier lines of the file `key` that a left-out service keeps, by name."""
+        return {
+            held.name: EnvLine(held.name, held.text, is_pinned=held.is_unset)
+            for held in (self.inputs.held if self.inputs else ())
+            if (held.service, held.path) == (service, key)
+        }
+
+    def lines_for(self, service: str, key: str) -> list[EnvLine]:
+        """Return the chosen lines of the file `key`, with those that `service` keeps."""
+        held, chosen = self.held_lines(service, key), self.chosen[key]
+        names = {line.name for line in chosen}
+        # A line can refer only to those above it.
+        return [
+            *(line for line in held.values() if not variable_names(line.text or "")),
+            *(held.get(line.name, line) for line in chosen),
+            *(line for line in held.values() if line.name not in names),
+        ]
+
     def _merge(self, key: str, local: Sequence[EnvLine] | None) -> list[EnvLine]:
         stored = self._stored.get(key, [])
         if local is None or self._overwrite:

@@ -115,6 +115,8 @@ def load_project(request: LoadOptions, outside: Mapping[str, str], read_file: Re
     name = request.name or environment.get(_NAME, "") or loader.name(files)
     loader.environment |= {_NAME: name} if name else {}
     if request.stored is not None and not request.is_on_disk:
+        for service in {held.service for held in request.stored.held}:
+            reader.restore_held(service, {**outside, _NAME: name})
         reader.restore_scopes(request.stored.scopes, loader.environment)
     trees = [tree for file in files for tree in loader.whole(file, directory)]
     return Project(
@@ -292,13 +294,21 @@ class _Files:
                 store.missing.add(PROJECT)
         return found
 
+    def restore_held(self, service: str, outside: Mapping[str, str]) -> None:
+        """Give a service that a deployment has left out the variables that it had before."""
+        held = self.env_store.held_lines(service, PROJECT)
+        shell = {name: value for name, value in outside.items() if name not in held}
+        lines = self.env_store.lines_for(service, PROJECT)
+        self.included["services", service] = {**evaluate_env(lines, shell, self._problems), **shell}
+
     def restore_scopes(self, scopes: Mapping[str, Scope], outside: Mapping[str, str]) -> None:
         """Give the objects of a merged file the variables of the files that had included them."""
         for name, scope in scopes.items():
-            own = outside
+            keys = tuple(name.split(".", 1))
+            own = self.included.get(keys, outside)
             for paths in scope:
                 own = self.variables([self._directory / path for path in paths], own)
-            self.included[tuple(name.split(".", 1))] = own
+            self.included[keys] = own
 
     def variables(self, paths: Iterable[Path], outside: Mapping[str, str]) -> dict[str, str]:
         """Return the variables in `outside` and in the env files `paths`. `outside` has priority.

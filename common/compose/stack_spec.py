@@ -289,6 +289,8 @@ class _Stack:
                 name = display_path(path, self._project.directory)
                 store, read = self._project.env_store, self._project.read_file
                 lines, text = store.read(read, path, name, is_raw=bool(is_raw))
+                if not self._project.is_on_disk:
+                    lines = store.lines_for(str(section.keys[1]), store.file_key(path))
                 if is_raw:
                     found |= evaluate_env(lines, present, section.problems)
                     continue

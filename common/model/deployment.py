@@ -167,6 +167,7 @@ class ServiceSelection(Model, frozen=True, kw_only=True):
     """The services of a stack to stop or to start."""
 
     services: tuple[str, ...] = ()  # none: all
+    no_deps: bool = False  # for a start
 
 
 class RollbackRequest(DeploymentOptions, frozen=True, kw_only=True):

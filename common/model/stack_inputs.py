@@ -34,6 +34,19 @@ class EnvFile(Model, frozen=True, kw_only=True):
     sources: tuple[str, ...] = ()  # only in requests: full paths of the files that were read
 
 
+class HeldVariable(Model, frozen=True, kw_only=True):
+    """The earlier line of a variable, which a service keeps because a deployment left it out."""
+
+    service: str  # as in the compose file
+    path: str  # as in `EnvFile`
+    name: str
+    text: str | None = None  # as in `EnvVariable`
+    is_unset: bool = False
+
+    def __repr__(self) -> str:
+        return f"HeldVariable(name={self.name!r})"
+
+
 class ContentOptions(Model, frozen=True, kw_only=True):
     """The options of `stack deploy` that have chosen the content of a stack.
 
@@ -77,6 +90,7 @@ class StackInputs(Model, frozen=True, kw_only=True):
     build_variables: tuple[str, ...] = ()  # those that have given a build argument a value
     # For each pinned variable, the `value_mark` of each value that the pin has replaced or beaten
     overruled: dict[str, tuple[str, ...]] = {}
+    held: tuple[HeldVariable, ...] = ()  # checkouts do not use them
 
     def __repr__(self) -> str:
         return f"StackInputs({len(self.files)} files)"

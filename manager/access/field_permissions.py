@@ -16,7 +16,13 @@ from common.model import base, mounts, network, node, secret, service, task
 from common.model.deployment import DeploymentRequest, RollbackRequest, ServiceSelection
 from common.model.image import RegistryAuth
 from common.model.stack import CheckoutFiles, FileOrigins, SentForms, Stack, StackSpec
-from common.model.stack_inputs import ContentOptions, EnvFile, EnvVariable, StackInputs
+from common.model.stack_inputs import (
+    ContentOptions,
+    EnvFile,
+    EnvVariable,
+    HeldVariable,
+    StackInputs,
+)
 from common.model.stack_run import RunConfig
 from manager.access import label_permissions
 
@@ -109,9 +115,10 @@ WRITTEN: dict[type[Struct], FieldPermissions] = {
     SentForms: FieldPermissions("sender forms"),
     StackInputs: FieldPermissions(
         "files project_files template directory shell scopes fixed limited_to untrusted options"
-        " build_digests build_variables untrusted_paths overruled",
+        " build_digests build_variables untrusted_paths overruled held",
         "approvals",
     ),
+    HeldVariable: FieldPermissions("service path name text is_unset"),
     EnvFile: FieldPermissions("path variables sources"),
     ContentOptions: FieldPermissions(
         "files env_files profiles build_all keeps_other_services is_untrusted"
@@ -124,7 +131,7 @@ WRITTEN: dict[type[Struct], FieldPermissions] = {
         "message after request_id author stack prune rollback_on_failure notes accepted_losses"
         " renew_anon_volumes overwrite_env expires start no_compare only_variables"
     ),
-    ServiceSelection: FieldPermissions("services"),
+    ServiceSelection: FieldPermissions("services no_deps"),
     RollbackRequest: FieldPermissions("message after request_id author to accepted_losses stack"),
     RunConfig: FieldPermissions(
         "service cmd entrypoint env user working_dir tty console_size stack"

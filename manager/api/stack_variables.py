@@ -41,7 +41,7 @@ def inputs_to_store(view: View, old: Stack | None, spec: StackSpec) -> StackInpu
     if sent is None:  # a client that knows no variables must not delete them
         if stored is None and not (role and approvals.chosen_paths(spec.labels)):
             return None
-        sent = replace(stored or StackInputs(), template=None, shell={}, approvals=None)
+        sent = replace(stored or StackInputs(), template=None, shell={}, held=(), approvals=None)
     elif role is not None:  # a stored compose file keeps the limits of its author
         limits = common_stacks(role.stacks, sent.limited_to or role.stacks)
         sent = replace(sent, limited_to=limits or (spec.name,))

@@ -1,15 +1,15 @@
 """Keeps the services that `stack deploy STACK SERVICE` leaves out as they are. Does no I/O."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
 from common.errors import Conflict
 from common.model import project_mounts
 from common.model.deployment import Deployment, DeploymentStep
-from common.model.secret import Secret
 from common.model.service import Service
 from common.model.stack import StackSpec
+from manager.deployments import project_files
 from manager.queries.stacks import stack_objects
 from manager.store.view import View
 
@@ -32,26 +32,43 @@ def last_steps(
     return tuple(replace(steps[name], auth=None) for name in names if name in steps)
 
 
-def check_shared_volumes(view: View, spec: StackSpec) -> None:
-    """Raise Conflict if `spec` changes the project's files in a volume of a left-out service.
+def check_shared_files(view: View, spec: StackSpec) -> None:
+    """Raise Conflict if `spec` changes project files that a left-out service cannot keep.
 
     A volume has the files of the task that started last, so that service would undo the change.
+    It can keep an earlier copy, but all mounts of a path must have the same number of secrets.
     """
-    sent = {one.name: one.data for one in spec.secrets if one.name not in spec.kept_secrets}
-
-    def is_changed(name: str) -> bool:
-        stored = view.find(Secret, name=name) if name in sent else ()
-        return any(secret.spec.data != sent[name] for secret in stored)
-
-    paths = {
-        service.spec.name: mount.source
+    mounts = [
+        (service.spec.name, mount)
         for service in find(view, spec)
         for mount in project_mounts.from_spec(service.spec.task_template.container_spec)
-        if mount.kind == "volume" and any(map(is_changed, mount.secrets))
+    ]
+    if not mounts:
+        return
+    changed = project_files.changed_volume_files(view, spec)
+    in_volumes = {
+        name: mount.source
+        for name, mount in mounts
+        if mount.kind == "volume" and changed.get(mount.source)
     }
-    if paths:
-        names = " and ".join(sorted(name.removeprefix(f"{spec.name}_") for name in paths))
+    _refuse(spec.name, in_volumes, "have changed, in a volume that is shared with")
+    secrets = {
+        mount.source: mount.secrets
+        for service in spec.services
+        for mount in project_mounts.from_spec(service.task_template.container_spec)
+    }
+    resized = {
+        name: mount.source
+        for name, mount in mounts
+        if secrets.get(mount.source, mount.secrets) != mount.secrets
+    }
+    _refuse(spec.name, resized, "have changed too much in size to keep the earlier ones for")
+
+
+def _refuse(stack: str, paths_by_service: Mapping[str, str], reason: str) -> None:
+    if paths_by_service:
+        paths = ", ".join(sorted(set(paths_by_service.values())))
+        names = " and ".join(sorted(name.removeprefix(f"{stack}_") for name in paths_by_service))
         raise Conflict(
-            f"files of {', '.join(sorted(set(paths.values())))} have changed, in a volume that is "
-            f"shared with {names}; add {names} to the services that you deploy"
+            f"files of {paths} {reason} {names}; add {names} to the services that you deploy"
         )

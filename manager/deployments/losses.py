@@ -75,7 +75,7 @@ def review_proposal(view: View, proposal: Proposal) -> Review:
     )
     absent = returning_stacks.absent_services(view, spec.name)
     spec = returning_stacks.with_kept_data(view, returning_stacks.with_logins(spec, absent), absent)
-    left_out_services.check_shared_volumes(view, spec)
+    left_out_services.check_shared_files(view, spec)
     spec = file_conflicts.carry_choices(view, spec, is_rollback=is_rollback)
     data = data_losses.find(view, spec, prune=request.prune, is_rollback=is_rollback)
     if is_rollback:

@@ -91,6 +91,28 @@ def complete(
     return spec, sorted(losses.values(), key=lambda loss: loss.subject)
 
 
+def changed_volume_files(view: View, spec: StackSpec) -> dict[str, set[str]]:
+    """Return for each path in a volume the files within it that the completed `spec` changes.
+
+    A path that `spec` does not mount can lie around or within one that it mounts.
+    """
+    deployed = _read_deployed(view, spec.name)
+    decisions = _decisions(spec.labels)
+    by_volume: dict[str, set[str]] = {}
+    for change in _changes(spec, _mounts_by_path(spec.services), deployed):
+        if change.is_volume and change.path in decisions:
+            by_volume.setdefault(decisions[change.path].source, set()).update(
+                name
+                for name in {*change.sent, *change.deployed}
+                if change.sent.get(name) != change.deployed.get(name)
+            )
+    return {
+        path: {name for name in by_volume[entry.source] if project_mounts.is_within(name, path)}
+        for path, entry in deployed.decisions.items()
+        if entry.source in by_volume
+    }
+
+
 def last_file_names(view: View, stack: str, path: str, labels: Mapping[str, str]) -> list[str]:
     """Return the names within `path` of the files that it was last deployed with."""
     files = _last_files(view, stack, path, _decisions(labels).get(path))

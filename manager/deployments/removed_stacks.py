@@ -166,7 +166,7 @@ def _leftover_after_removal(view: View, stack: Stack) -> LeftoverVariables | Non
     keeps_history = _may_keep_history(view, name)
     if not _has_variables(stack.inputs) and (stack.leftover is not None or not keeps_history):
         return stack.leftover
-    inputs = replace(stack.inputs or StackInputs(), template=None, scopes={}, fixed={})
+    inputs = replace(stack.inputs or StackInputs(), template=None, scopes={}, fixed={}, held=())
     if not keeps_history:
         inputs = replace(inputs, options=None)
     return LeftoverVariables(inputs=inputs, readers=tuple(sorted(_readers(view, stack))))

@@ -15,6 +15,7 @@ def input_decisions(stack: str, inputs: StackInputs) -> Iterator[Decision]:
     yield from _options(options)
     yield from _variables(stack, inputs)
     yield from _fixed_variables(inputs)
+    yield from _held_variables(stack, inputs)
     if inputs.build_variables:
         yield Decision("build variables", _listed(inputs.build_variables), "the last build")
     unapproved = [*inputs.untrusted, *inputs.untrusted_paths]
@@ -66,6 +67,17 @@ def _fixed_variables(inputs: StackInputs) -> Iterator[Decision]:
         if name in stored:
             source = "stack env set cannot change that"
             yield Decision("fixed variable", f"{name} is part of {key}", source)
+
+
+def _held_variables(stack: str, inputs: StackInputs) -> Iterator[Decision]:
+    for service in sorted({held.service for held in inputs.held}):
+        names = _listed({held.name for held in inputs.held if held.service == service})
+        yield Decision(
+            "held variables",
+            f"{service} keeps its earlier {names}",
+            "a deployment of other services",
+            f"shoal stack deploy {stack} {shlex.quote(service)}",
+        )
 
 
 def _origin(variable: EnvVariable, file_name: str) -> str:

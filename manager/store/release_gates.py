@@ -40,7 +40,9 @@ GATES: dict[str, Gate] = {
         fields={"Service": ("anonymous_volumes.is_unwritten",), "Task": ("has_stale_dump",)},
     ),
     "partial_deployments": Gate(
-        "0.8.0", "deployments of single services", fields={"Deployment": ("left_out",)}
+        "0.8.0",
+        "deployments of single services",
+        fields={"Deployment": ("left_out",), "Stack": ("inputs.held", "leftover.inputs.held")},
     ),
     "removed_stacks": Gate(
         "0.8.0",

@@ -300,6 +300,7 @@ def _changed_inputs(
         raise CliError(f"--file {file}: the services' env files are: {', '.join(files) or 'none'}")
     for name, value in changes.items():
         paths = {one.path for one in old.files if any(v.name == name for v in one.variables)}
+        paths |= {held.path for held in old.held if held.name == name}
         if value is None and not (file in paths if file else paths or name in old.shell):
             raise _unknown(stack, name, file)
         if file is None and value is not None and name in hidden:
@@ -343,5 +344,6 @@ def _pin(inputs: StackInputs, name: str, value: str | None, paths: Collection[st
         inputs,
         files=tuple(EnvFile(path=path, variables=files[path]) for path in sorted(files)),
         shell={n: v for n, v in inputs.shell.items() if n != name or PROJECT not in paths},
+        held=tuple(held for held in inputs.held if held.name != name or held.path not in paths),
         untrusted=tuple(n for n in inputs.untrusted if n != name or PROJECT not in paths),
     )

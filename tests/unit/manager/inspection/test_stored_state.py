@@ -26,7 +26,13 @@ from common.model.service import (
     ServiceBaseline,
 )
 from common.model.stack import FileOrigins, Stack, StackExpiry
-from common.model.stack_inputs import ContentOptions, EnvFile, EnvVariable, StackInputs
+from common.model.stack_inputs import (
+    ContentOptions,
+    EnvFile,
+    EnvVariable,
+    HeldVariable,
+    StackInputs,
+)
 from common.model.volume import VolumeRecord
 from manager.deployments.contents import DeploymentContents
 from manager.store.tables import KINDS
@@ -48,6 +54,7 @@ SHOWN = {
         EnvFile.path EnvFile.variables EnvVariable.name EnvVariable.is_pinned EnvVariable.source
         EnvVariable.stored_by""",
     "fixed variable": "StackInputs.fixed",
+    "held variables": "StackInputs.held HeldVariable.service HeldVariable.name",
     "build variables": "StackInputs.build_variables",
     "not approved": "StackInputs.untrusted StackInputs.untrusted_paths ContentOptions.is_untrusted",
     "rights of the file": "StackInputs.limited_to",
@@ -84,7 +91,7 @@ SHOWN = {
 LEFT_OUT = {
     "it is a secret, or would confirm a guessed one": """EnvVariable.text PullCredentials.auth
         RouteMaintenance.token StackInputs.build_digests MountDecision.consent
-        StackInputs.overruled""",
+        StackInputs.overruled HeldVariable.text HeldVariable.is_unset""",
     "`stack config` prints the file": """Stack.source StackInputs.template StackInputs.directory
         StackInputs.scopes""",
     "its name, and its labels, which are listed one by one": "Stack.spec",
@@ -103,7 +110,7 @@ LEFT_OUT = {
     "a volume obeys a choice of --conflict once": "ProjectMount.choices",
     "it only ties a shown value to its files or its replica": """DatabaseFiles.subpath
         DatabaseFiles.directory DatabaseFiles.is_configured DatabaseFiles.generation
-        AnonymousVolume.slot shoal.renewed""",
+        AnonymousVolume.slot HeldVariable.path shoal.renewed""",
     "`service inspect` and `service history` show it": """Service.spec Service.previous_spec
         Service.spec_version Service.previous_spec_version Service.endpoint Service.update_status
         Service.job_status Service.revision Service.revisions AutoscaleStatus.at
@@ -217,6 +224,11 @@ def store_everything(project):
         project_files=marks("StackInputs.project_files"),
         shell={mark("StackInputs.shell"): ""},
         fixed={"A": mark("StackInputs.fixed")},
+        held=(
+            HeldVariable(
+                service=mark("HeldVariable.service"), path="", name=mark("HeldVariable.name")
+            ),
+        ),
         limited_to=marks("StackInputs.limited_to"),
         untrusted=marks("StackInputs.untrusted"),
         untrusted_paths=marks("StackInputs.untrusted_paths"),
