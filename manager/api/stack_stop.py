@@ -20,7 +20,7 @@ from manager.deployments.deployer import DeploymentWriter
 from manager.deployments.one_off_jobs import check_no_conflicting_run
 from manager.deployments.service_order import is_one_time_job
 from manager.orchestrator import update
-from manager.orchestrator.dependencies import dependency_names
+from manager.orchestrator.dependencies import dependency_names, has_completed_all_tasks
 from manager.orchestrator.reconcile_state import node_is_down, should_run, slot_key
 from manager.queries.lookup import not_found
 from manager.queries.nodes import hostname_or_id
@@ -58,12 +58,18 @@ class StackStops:
 
         return await self._store.update(write)
 
-    async def start(self, stack: str, names: Sequence[str]) -> AffectedServices:
-        """Also starts what `names` depend on, as Compose does. Raises NotFound and Conflict."""
+    async def start(self, stack: str, names: Sequence[str], *, no_deps: bool) -> AffectedServices:
+        """Also starts what `names` depend on, as Compose does. Raises NotFound and Conflict.
+
+        With `no_deps`, it does so only if a migration is due, which they would await in vain.
+        """
 
         def write(tx: Tx) -> AffectedServices:
             view = self._store.visible_view(tx)
-            chosen = _with_dependencies(view, stack, _choose(view, stack, names))
+            chosen = _choose(view, stack, names)
+            needed = _with_dependencies(view, stack, chosen)
+            if not no_deps or any(_is_unfinished_job(tx, service) for service in needed):
+                chosen = needed
             number = untried_deployments.resume(tx, stack, {service.id for service in chosen})
             started = [start_service(tx, service) for service in chosen]
             for service in started:
@@ -156,6 +162,11 @@ def _describe_start(tx: Tx, started: Sequence[Service]) -> AffectedServices:
         if update.is_paused(service):
             warnings.append(f"the update of {name} is still paused; see: shoal why {name}")
     return AffectedServices(services=tuple(ids), warnings=tuple(warnings))
+
+
+def _is_unfinished_job(view: View, service: Service) -> bool:
+    tasks = view.find(Task, service_id=service.id)
+    return is_one_time_job(service.spec) and not has_completed_all_tasks(service, tasks)
 
 
 def _is_failed_job(tx: Tx, service: Service) -> bool:

@@ -9,7 +9,7 @@ import click
 from cli.client.client import Client
 from cli.client.errors import CliError
 from cli.commands.stacks.stack_services import fetch_stack_services, is_job, select_services
-from cli.commands.stacks.stack_stop import start
+from cli.commands.stacks.stack_stop import start_alone
 from cli.output import format as fmt
 from cli.output.command_helpers import pass_client
 from cli.waiting.service_progress import raise_unless_ready
@@ -52,8 +52,7 @@ def restart(
     for id in ids if len(ids) > 1 or stopped else ():
         _force_update(client, id, is_dry=True)
     if stopped:  # as in Compose; the others may be unhealthy until their restart
-        ctx = click.get_current_context()
-        ctx.invoke(start, detach=detach, quiet=quiet, stack=stack, names=stopped)
+        start_alone(client, stack, stopped, detach=detach, quiet=quiet)
     for id in ids:
         _force_update(client, id, is_dry=False)
     if ids and not detach:

@@ -1,6 +1,7 @@
 """Implements `shoal stack stop` and `stack start`."""
 
 from collections.abc import Sequence
+from typing import Any
 
 import click
 
@@ -40,7 +41,7 @@ def stop(
         chosen = select_services(fetch_stack_services(client, stack), stack, names)
         specs = (service["Spec"] for service in chosen if not service.get("StoppedAt"))
         check_grace_periods(specs, timeout, "nothing was stopped")
-    _request(client, stack, "stop", names, detach=detach, quiet=quiet)
+    _request(client, stack, "stop", {"Services": names}, detach=detach, quiet=quiet)
 
 
 @click.command()
@@ -51,14 +52,22 @@ def start(client: Client, detach: bool, quiet: bool, stack: str, names: tuple[st
 
     One-time services that are done, such as migrations, do not run again (default: all services).
     """
-    _request(client, stack, "start", names, detach=detach, quiet=quiet)
+    _request(client, stack, "start", {"Services": names}, detach=detach, quiet=quiet)
+
+
+def start_alone(
+    client: Client, stack: str, names: Sequence[str], *, detach: bool, quiet: bool
+) -> None:
+    """Start services without what they depend on, unless a migration is due."""
+    body = {"Services": names, "NoDeps": True}
+    _request(client, stack, "start", body, detach=detach, quiet=quiet)
 
 
 def _request(
-    client: Client, stack: str, verb: str, names: Sequence[str], *, detach: bool, quiet: bool
+    client: Client, stack: str, verb: str, body: dict[str, Any], *, detach: bool, quiet: bool
 ) -> None:
     path = f"/shoal/stacks/{stack}/{verb}"
-    answer = ask_leader(client, lambda: client.post(path, {"Services": names}), has_answered=False)
+    answer = ask_leader(client, lambda: client.post(path, body), has_answered=False)
     fmt.show_warnings(answer)
     if (number := answer.get("Deployment")) and not detach:
         how = WaitOptions(detach=False, timeout=0, quiet=quiet, verbose=False, as_json=False)

@@ -330,7 +330,8 @@ class StackRoutes:
     async def start(self, request: web.Request) -> web.StreamResponse:
         asked = await params.read_body(request, ServiceSelection)
         stops = leading_manager(self._daemon).api.stops
-        return json_response(await stops.start(request.match_info["name"], asked.services))
+        name = request.match_info["name"]
+        return json_response(await stops.start(name, asked.services, no_deps=asked.no_deps))
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
         stacks = leading_manager(self._daemon).api.stacks

@@ -207,6 +207,26 @@ async def test_a_restart_outlasts_a_failed_deployment_and_needs_new_tasks_of_the
         assert await started_by(cluster, cluster.shoal("stack restart shop app")) == ["app"]
 
 
+async def test_a_restart_starts_a_stopped_dependency_only_for_a_due_migration():
+    async def typed(line):
+        return await started_by(cluster, cluster.shoal(f"stack {line}", caller=role))
+
+    role = deploy_role("shop")
+    services = {
+        "db": {"image": "db:1"},
+        "migrate": {"image": "migrate:1", "depends_on": ["db"], "environment": ["A=${A:-1}"]},
+        "app": {"image": "web:1", "depends_on": MIGRATED},
+    }
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("migrate:1", JOB)
+        await deploy(cluster, "shop", services, caller=role)
+        await typed("stop shop")
+        assert await typed("restart shop app") == ["app"]
+        await typed("stop shop")
+        await typed("env set shop A=2")
+        assert await typed("restart shop app") == ["db", "migrate", "app"]
+
+
 async def test_a_new_label_for_restarts_runs_no_migration_and_is_no_step_for_a_rollback():
     def project(image):
         db = {"my.db": {"condition": "service_started", "restart": True}}
