@@ -3,6 +3,7 @@
 A kind of cases has the functions `generate`, `observe`, `compare`, `smaller` and `text`. Shoal gets
 as many machines as its `MACHINES` says, and Docker one. Life cycles, also those of image volumes,
 reboot or drain their machines, so they run in batches on their own labs, and are not shrunk.
+So do the sequences of daily commands.
 """
 
 import argparse
@@ -26,6 +27,8 @@ from lab import images
 from lab.cluster import Cluster
 from lab.namespaces import LabError
 from tests.support.finders.compare import KINDS, RECORDED
+from tests.support.finders.compare.daily_commands import batches as daily_batches
+from tests.support.finders.compare.daily_commands import cases as daily_cases
 from tests.support.finders.compare.image_volumes import batches as volume_batches
 from tests.support.finders.compare.image_volumes import cases as volume_cases
 from tests.support.finders.compare.life_cycles import batches, cases
@@ -34,6 +37,7 @@ from tests.support.lab.hidden_files import hide_from_machines
 
 _LIFE_CYCLES = "life-cycles"
 _IMAGE_VOLUMES = "image-volumes"
+_DAILY_COMMANDS = "daily-commands"
 
 
 class Pair:
@@ -121,6 +125,25 @@ def _image_volumes_agree(seeds: range, release: str) -> bool:
     return agree
 
 
+def _daily_commands_agree(seeds: range, release: str) -> bool:
+    """Try sequences of up, down, stop, start and restart, and print the results."""
+    agree = True
+    options = f"--kind {_DAILY_COMMANDS}" + (f" --release {release}" if release else "")
+    for seed, verdict in daily_batches.verdicts(seeds, release):
+        title = f"{_DAILY_COMMANDS} {seed}"
+        if verdict.faults:
+            agree = False
+            again = f"make compare SEED={seed} ARGS='{options}'"
+            case = daily_cases.text(daily_cases.generate(seed))
+            _say(f"{title} differs. Repeat it: {again}", case, *verdict.faults, "")
+        else:
+            _say(", but Shoal ".join([f"{title}: the same", *sorted(verdict.deliberate)]))
+    return agree
+
+
+_BATCHED = {_IMAGE_VOLUMES: _image_volumes_agree, _DAILY_COMMANDS: _daily_commands_agree}
+
+
 def _record_life_cycles(file: Path) -> None:
     entries = [json.loads(line) for line in file.read_text().splitlines()]
     batch = [msgspec.convert(entry["case"], cases.Case) for entry in entries]
@@ -131,13 +154,15 @@ def _record_life_cycles(file: Path) -> None:
 
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    kinds = [*KINDS, _LIFE_CYCLES, _IMAGE_VOLUMES]
+    kinds = [*KINDS, _LIFE_CYCLES, _IMAGE_VOLUMES, _DAILY_COMMANDS]
     parser.add_argument("--kind", choices=kinds, action="append", help="default: all, in turn")
     parser.add_argument("--seed", type=int, help="the first seed; default: a random one")
     parser.add_argument("--count", type=int, help="default: 1 with --seed, or else without end")
     parser.add_argument("--minutes", type=float, default=math.inf, help="end after this time")
     parser.add_argument("--machines", type=int, default=1, help="Shoal's, for life cycles")
-    parser.add_argument("--release", default="", help="or a commit: Shoal's, for image volumes")
+    parser.add_argument(
+        "--release", default="", help="or a commit: Shoal's, for image volumes and daily commands"
+    )
     parser.add_argument("--shrink", action="store_true", help="make cases that differ smaller")
     parser.add_argument("--record", action="store_true", help=f"renew the answers in {RECORDED}")
     given = parser.parse_args()
@@ -179,8 +204,9 @@ def main() -> int:
                 failed |= not _life_cycles_agree(seeds, given.machines)
                 untried = seeds.stop
             seeds = range(seed - (seed - first) % volume_batches.SIZE, seed + 1)
-            if _IMAGE_VOLUMES in given.kind and (is_last or len(seeds) == volume_batches.SIZE):
-                failed |= not _image_volumes_agree(seeds, given.release)
+            for name, agree in _BATCHED.items():
+                if name in given.kind and (is_last or len(seeds) == volume_batches.SIZE):
+                    failed |= not agree(seeds, given.release)
             if is_last:
                 break
     return int(failed)
