@@ -16,6 +16,7 @@ from common.model import project_mounts
 from common.model.mounts import Mount, VolumeOptions
 from common.model.task import ContainerSpec
 
+EDIT_PREFIX = "image:"  # in `TaskStatus.kept_files`, before an image's file that a task has changed
 COUNT_MAX = 32  # the most anonymous volumes that are kept for one service
 _NAME_MAX = 200  # restores and moves add an ending
 _ORIGIN = "shoal.anonymous"

@@ -44,6 +44,7 @@ def plan_steps(
     runs: bool,
     start: bool = False,
     renews_volumes: Collection[str] = (),
+    rollback_to: int = 0,
     only_variables: bool = False,
 ) -> list[DeploymentStep]:
     """Return a step for each service in `asked`. All of them are held.
@@ -62,6 +63,9 @@ def plan_steps(
         if spec.name in renews_volumes
         if (volumes := volume_renewal.renewable_volumes(old.get(spec.name)))
     }
+    for spec in specs if rollback_to else ():
+        if volumes := volume_renewal.left_by_rollback(view, rollback_to, old.get(spec.name)):
+            renewed[spec.name] = volumes
     changed |= renewed.keys()
     started = {name for name, service in old.items() if _has_started(view, service)}
     # What the last deployment has left undone is still to do, even if no spec differs by now.

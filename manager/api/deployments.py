@@ -241,20 +241,26 @@ class Deployments:
         """Make all changes of a deployment or a rollback at once. `tx` is a copy of the store."""
         review = losses.review_proposal(tx, proposal)
         parts = self._write_at_once(tx, proposal, review.spec)
-        parts = tuple(self._plan_renewal(tx, proposal.request, part) for part in parts)
+        parts = tuple(self._plan_renewal(tx, proposal, part) for part in parts)
         return DryRun(parts, review.losses(tx))
 
     def _plan_renewal(
-        self, tx: Tx, request: DeploymentRequest, part: StackObjectChange
+        self, tx: Tx, proposal: Proposal, part: StackObjectChange
     ) -> StackObjectChange:
         """Replace the tasks of an unchanged service in a dry run, if it gets new volumes."""
-        if part.action != "keep" or part.name not in request.renew_anon_volumes:
+        service = tx.get(Service, part.id) if part.action == "keep" else None
+        if service is None:
             return part
-        service = tx.get(Service, part.id)
-        if service is None or not volume_renewal.renewable_volumes(service):
+        if proposal.target is not None:
+            volumes = volume_renewal.left_by_rollback(tx, proposal.target.number, service)
+        else:
+            is_asked = part.name in proposal.request.renew_anon_volumes
+            volumes = volume_renewal.renewable_volumes(service) if is_asked else ()
+        if not volumes:
             return part
         put_service(tx, self._ids, service.spec, service, tx.now, None, force=True)
-        return replace(part, action="update", changed=("new anonymous volumes",), keys=None)
+        change = f"{'earlier' if proposal.target else 'new'} anonymous volumes"
+        return replace(part, action="update", changed=(change,), keys=None)
 
     def list_losses(self, proposal: Proposal) -> list[Loss]:
         """Return the losses of `dry_run` that the caller may see, without judging its rights."""
@@ -355,7 +361,7 @@ class Deployments:
             found = (text for service in services for text in warn(view, service))
             texts = [*found, *replica_counts.warnings(contents.unpack(deployment))]
             texts += protection_warnings.warnings(before, view, services)
-            texts += volume_renewal.warnings(before, request, services)
+            texts += volume_renewal.warnings(before, request, services, deployment.rollback_to)
             if not deployment.rollback_to:
                 texts += data_losses.warnings(before, spec)
             if deployment.state != RUNNING:  # a running one reports these at its end
@@ -458,7 +464,7 @@ class Deployments:
         may_reuse = earlier and (earlier[0].state == RUNNING or not request.no_compare)
         if may_reuse and _starts_more(tx, earlier[0], request):
             may_reuse = False
-        if request.renew_anon_volumes:
+        if request.renew_anon_volumes or (target and volume_renewal.has_other_volumes(tx, target)):
             may_reuse = False
         if may_reuse and _is_as_wanted(tx, earlier[0], rehearsal, self._clock.now()):
             if target is not None:  # a rollback prints no notes
@@ -526,6 +532,7 @@ class Deployments:
             runs=not rollback_to,
             start=request.start,
             renews_volumes=request.renew_anon_volumes,
+            rollback_to=rollback_to,
             only_variables=request.only_variables,
         )
         deployment = replace(

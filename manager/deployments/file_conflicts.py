@@ -18,6 +18,8 @@ from common.model.secret import Secret
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.task import Task, TaskState
+from common.volumes.anonymous_volumes import EDIT_PREFIX
+from manager.deployments import volume_renewal
 from manager.queries.stacks import stack_objects
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.view import View
@@ -75,11 +77,28 @@ def warnings(view: View, stack_name: str) -> list[str]:
 
 def service_warnings(view: View, service: Service) -> list[str]:
     """Return a warning for each conflict of `service`."""
-    return [
+    return _image_file_warnings(view, service) + [
         f"{describe(conflict)}; to choose a side, deploy with "
         f"--conflict {shlex.quote(flag_value(conflict, 'project'))} or "
         f"--conflict {shlex.quote(flag_value(conflict, 'volume'))}"
         for conflict in of_service(view, service)
+    ]
+
+
+def _image_file_warnings(view: View, service: Service) -> list[str]:
+    paths = {
+        sanitize_audit_text(line.removeprefix(EDIT_PREFIX))
+        for task in (_reporting_tasks(view, service) if service.anonymous_volumes else ())
+        for line in task.status.kept_files
+        if line.startswith(EDIT_PREFIX)
+    }
+    if not paths:
+        return []
+    return [
+        f"{service.spec.name} keeps {', '.join(sorted(paths))} as an earlier task has changed it, "
+        "and does not get the image's version. If the volume has no data, remove the VOLUME from "
+        "the image, or write `shoal.volumes: anywhere` in deploy.labels; or start once without "
+        f"all written files: {volume_renewal.command(service)}"
     ]
 
 

@@ -29,7 +29,7 @@ from manager.queries import group_majority
 from manager.routes import protection_warnings
 from manager.scheduler.resource_reports import ResourceReports
 from manager.specs import defaults
-from manager.specs.local_volumes import has_local_data, task_volumes
+from manager.specs.local_volumes import HOME, has_local_data, may_be_cache, task_volumes
 from manager.specs.long_running_services import must_keep_running
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.change import Event
@@ -273,16 +273,27 @@ def _with_volumes(
         if old is not None and consumers.task_mounts_volume(service, old, name)
     ]
     left = dict.fromkeys(kept, step.from_node) if step.action == "move" else {}
+    # Redis may write its first dump only when it stops, and never returns to an older one.
+    is_cache = may_be_cache(service.spec) and sharing.service_policy(after, service) != HOME
+    dumps = {volume.name for volume in service.anonymous_volumes if is_cache}
+    older = []
     for name in sharing.pinned_volumes(after, service, new.slot, new.spec):
-        left.pop(name, None)
+        if name not in dumps or records.get(before, name).home == new.node_id:
+            left.pop(name, None)
         was = {copy.node_id for copy in records.get(before, name).copies_in_state(CopyState.LEFT)}
         for copy in records.get(after, name).copies_in_state(CopyState.LEFT):
             if copy.node_id not in was:
                 left[name] = copy.hostname
+        if new.node_id in was and name not in dumps:
+            older.append(name)
+    reasons = []
     if left:
-        reason = ", ".join(f"volume {name} stays on {node}" for name, node in left.items())
-        reason = f"starts without its files: {reason}"
-        return replace(step, reason=reason, leaves_volumes=tuple(left))
+        places = ", ".join(f"volume {name} stays on {node}" for name, node in left.items())
+        reasons.append(f"starts without its files: {places}")
+    if older and step.action == "move":
+        reasons.append(f"returns to the older files of {', '.join(older)} on {step.to_node}")
+    if reasons:
+        return replace(step, reason="; it ".join(reasons), leaves_volumes=tuple(left))
     if step.action == "replace" and (shared := sharing.shared_during_update(after, service)):
         return replace(step, reason=f"start-first: old and new task both use volume {shared[0]}")
     return step

@@ -147,6 +147,10 @@ class Executor(Protocol):
         """Return the value of `TaskStatus.unwritten_volumes`. Never raises."""
         ...
 
+    async def note_serving(self, task_id: str) -> None:
+        """Count what the task has written beside its predecessor as data. Never raises."""
+        ...
+
     async def keep_journals(self, task: Task) -> None:
         """After a task's end, keep the journals of its mounted files for its successor.
 
@@ -362,12 +366,12 @@ class EngineExecutor:
     async def start(self, task: Task) -> tuple[str, ...]:
         created = self._engine.find(self._must_find(task.id))
         await task_journals.keep_from_predecessors(self._engine, task, created)
+        kept_files: list[str] = []
         if not task.has_stale_dump:
-            await inherited_files.take_over(self._engine, task, created)
+            kept_files.extend(await inherited_files.take_over(self._engine, task, created))
         await redis_dumps.set_aside_unusable(self._engine, task, created)
         await self.keep_volumes(task)
         container_id = await self._filled(task)
-        kept_files: list[str] = []
 
         async def start_container() -> None:
             async with task_journals.hand_over(self._engine, task, created):
@@ -470,6 +474,10 @@ class EngineExecutor:
             if not (point.anonymous or await self._engine.kept_volumes.is_written(container, point))
         ]
         return tuple(paths)
+
+    async def note_serving(self, task_id: str) -> None:
+        if (container := self._find(task_id)) is not None:
+            await inherited_files.note_serving(self._engine, container)
 
     async def keep_journals(self, task: Task) -> None:
         container = self._find(task.id)

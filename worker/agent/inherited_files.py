@@ -25,6 +25,7 @@ from worker.agent.task_api_sockets import TARGET
 from worker.agent.task_images import TaskImages
 from worker.engine import task_journals
 from worker.engine.filesystem.placeholders import Placeholders, mount_targets
+from worker.engine.kept_volumes import service_id
 from worker.engine.model.container import Container, MountPoint
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _SERVICE_ID, _TASK_NAME = "com.docker.swarm.service.id", "com.docker.swarm.task.name"
+_EDITS_MAX = 5  # in the status of a task
 
 
 def with_volume_names(engine: "Engine", images: TaskImages, task: Task) -> Task:
@@ -73,21 +75,47 @@ async def keep_volumes(engine: "Engine", task: Task, container: Container) -> No
                 log.warning("task %s: %s", task.name, error)
 
 
-async def take_over(engine: "Engine", task: Task, container: Container) -> None:
-    """Give the new container of a task what the last one has written. Raises ShoalError."""
+async def take_over(engine: "Engine", task: Task, container: Container) -> list[str]:
+    """Give the new container of a task what the last one has written. Raises ShoalError.
+
+    Return entries for `TaskStatus.kept_files`.
+    """
     may_inherit = task.health_rule or task.resumes
     if not may_inherit or task.job_iteration is not None or container.has_run:
-        return
+        return []
     config, spec = container.config, container_config.container_spec(task)
     image = ImageSettings(env=telling_variables(config.env or (), config.entrypoint, config.cmd))
     is_stateful = classify(task.service_annotations.labels, spec, image).is_stateful
     if is_stateful or task.resumes:
         await _take_own_files(engine, task, container)
+    edits = []
     for point in anonymous_points(container):
         if is_stateful or not _copies_image(container, point):
             await engine.kept_volumes.prepare(container, point, follows_image=False)
         elif task.resumes or not point.anonymous:  # any other is new
             await _follow_image(engine, task, container, point)
+            edits += await _outdated_edits(engine, task, container, point)
+    return [anonymous_volumes.EDIT_PREFIX + path for path in sorted(edits)[:_EDITS_MAX]]
+
+
+async def _outdated_edits(
+    engine: "Engine", task: Task, container: Container, point: MountPoint
+) -> list[str]:
+    """Return the image's files that a task has changed under another image or other variables."""
+    last = next((other for other in earlier_containers(engine, task) if other.has_run), container)
+    has_same_env = set(last.config.env or ()) == set(container.config.env or ())
+    paths = await engine.kept_volumes.edited_files(point, only_conflicts=has_same_env)
+    return [f"{point.destination}/{path}" for path in paths]
+
+
+async def note_serving(engine: "Engine", container: Container) -> None:
+    """Let all that `container` writes to its kept volumes count. Failures are only logged."""
+    for point in anonymous_points(container):
+        try:
+            if not point.anonymous:
+                await engine.kept_volumes.note_serving(container, point)
+        except ShoalError as error:
+            log.warning("container %s: %s", container.name, error)
 
 
 async def after_end(engine: "Engine", ended: Container) -> None:
@@ -96,7 +124,7 @@ async def after_end(engine: "Engine", ended: Container) -> None:
         users = [
             other
             for other in engine.list()
-            if other is not ended and _service_id(other) == _service_id(ended)
+            if other is not ended and service_id(other) == service_id(ended)
             if reported_volumes(other).get(point.destination) == point.name
         ]
         latest = max(users, key=lambda user: user.record.created_at, default=None)
@@ -104,10 +132,6 @@ async def after_end(engine: "Engine", ended: Container) -> None:
             await engine.kept_volumes.after_end(ended, point, latest)
         except ShoalError as error:
             log.warning("volume %s keeps the files of %s: %s", point.name, ended.name, error)
-
-
-def _service_id(container: Container) -> str:
-    return (container.config.labels or {}).get(_SERVICE_ID, "")
 
 
 def _mount_at(container: Container, point: MountPoint) -> Mount:

@@ -187,6 +187,8 @@ class TaskManager:
         while not self._removed:
             self._news.clear()
             await self._keep_volumes()
+            if self.status.state is TaskState.RUNNING:
+                await self._writes.note_serving(self.task)
             seen = self._executor.container_state(self.task.id)
             step = self._next_step(seen)
             # After a reboot, a container that has run before is still to be started.

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 
 from common import volume_wait_status
 from common.model.task import Task
+from common.volumes import anonymous_volumes
 from common.volumes.volume_sharing import may_run_concurrently
 from worker.agent.executor import Executor
 from worker.agent.task_states import ContainerUsingVolume
@@ -48,8 +49,13 @@ class VolumeFence:
             and not _is_leaving(user, other)
             for user, other in users
         )
+        container = task.spec.container_spec
+        kept = anonymous_volumes.given_names(container).values() if container and users else ()
         for user, other in users:
             is_own = other is not None and other.service_id == task.service_id
+            # A kept volume has directories for two tasks (`split_volume.py`), and none for a third.
+            if start_first and is_own and user.volume in kept and _is_leaving(user, other):
+                return volume_wait_status.status_message(user.volume, user.name)
             if not _is_leaving(user, other) or (start_first and is_own):
                 continue
             staying = (

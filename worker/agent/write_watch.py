@@ -20,10 +20,17 @@ class WriteWatch:
         self._executor = executor
         self._lock = asyncio.Lock()  # an earlier check must not overwrite a later one
         self._due_s = 0.0
+        self._has_served = False
 
     @property
     def is_due(self) -> bool:
         return asyncio.get_running_loop().time() >= self._due_s
+
+    async def note_serving(self, task: Task) -> None:
+        if not self._has_served:
+            self._has_served = True
+            await self._executor.note_serving(task.id)
+            self._due_s = 0.0
 
     async def check(self, task: Task) -> None:
         container = task.spec.container_spec

@@ -1,7 +1,7 @@
 """Tells what tasks have written to an anonymous volume from what an image or Shoal has put there.
 
-While two tasks overlap, each has the files of its own image, unless the volume has data. Then they
-share it, with the files of the running one that started last.
+While two tasks overlap, each has its own directory, unless the volume has data. Then they share it,
+with the files of the running one that started last.
 """
 
 import contextlib
@@ -24,6 +24,7 @@ from worker.volumes.image_files.split_volume import SplitVolume
 from worker.volumes.volume_service import VolumeService
 
 _OTHER_IMAGES_MAX = 20  # among which the origin of a volume without a record is searched
+_SERVICE_ID = "com.docker.swarm.service.id"
 
 log = logging.getLogger(__name__)
 
@@ -65,6 +66,22 @@ class KeptVolumes:
                 files = await self._spare_running(files, container, point)
             await self._update(files, container, point)
             await run_in_thread_shielded(files.note_mount_points, targets)
+
+    async def note_serving(self, container: Container, point: MountPoint) -> None:
+        """Let what `container` has written beside an older task count. Raises ShoalError."""
+        if self._is_plain(point):
+            async with self._open(point):
+                split = SplitVolume(self._volumes.path(point.name))
+                await run_in_thread_shielded(split.note_serving, container.id)
+
+    async def edited_files(self, point: MountPoint, *, only_conflicts: bool) -> list[str]:
+        """Return the image's text files that stay as a task has changed them. Raises ShoalError."""
+        if not self._is_plain(point):
+            return []
+        async with self._open(point) as files:
+            if only_conflicts:
+                return list(files.record.conflicts)
+            return await run_in_thread_shielded(files.edited_texts)
 
     async def after_end(
         self, container: Container, point: MountPoint, running: Container | None
@@ -128,7 +145,7 @@ class KeptVolumes:
         if not await run_in_thread_shielded(split.join, {user.id for user in users}, mounted):
             name = await self._create_aside(point)
             await run_in_thread_shielded(split.give_away, self._volumes.path(name))
-            log.warning("two tasks wrote the same file; those of the ended one are in %s", name)
+            log.warning("what an ended task has written beside another one is in volume %s", name)
 
     async def _is_written(self, files: ImageFiles, container: Container, point: MountPoint) -> bool:
         await self._find_origin(files, container, point)
@@ -136,27 +153,32 @@ class KeptVolumes:
         checked = self._checked.setdefault(point.name, set())
         split = SplitVolume(self._volumes.path(point.name))
         return await run_in_thread_shielded(
-            lambda: files.is_written(targets, checked) or split.has_other_writes(targets, checked)
+            lambda: (
+                split.has_other_writes(targets, checked)
+                or (not split.is_untried() and files.is_written(targets, checked))
+            )
         )
 
     async def _spare_running(
         self, files: ImageFiles, container: Container, point: MountPoint
     ) -> ImageFiles:
-        """Split a volume without data, if `container` needs other files than the running ones."""
+        """Split a volume without data, if `container` replaces its users or needs other files."""
         running = [user for user in self._active_users(point) if user is not container]
         if not running or await self._is_written(files, container, point):
             return files
         image = self._image_path(container.image_id, point)
         mounted = _targets_within(running, point.name)
-        has_other_mounts = mounted != _targets_within([container], point.name)
-        if not (has_other_mounts or await run_in_thread_shielded(files.is_outdated, image)):
+        is_successor = all(service_id(user) == service_id(container) for user in running)
+        needs_own = is_successor or mounted != _targets_within([container], point.name)
+        if not (needs_own or await run_in_thread_shielded(files.is_outdated, image)):
             return files
         data = self._volumes.path(point.name)
         self._checked.pop(point.name, None)
         # This also records the mount points of a volume from before 0.8.0.
         earlier = _targets_within(self._users(point), point.name)
         await run_in_thread_shielded(files.drop_mount_points, earlier, mounted)
-        await run_in_thread_shielded(SplitVolume(data).split, image, [user.id for user in running])
+        split = partial(SplitVolume(data).split, is_untried=is_successor)
+        await run_in_thread_shielded(split, image, [user.id for user in running])
         return await run_in_thread_shielded(ImageFiles, data)
 
     async def _update(self, files: ImageFiles, container: Container, point: MountPoint) -> None:
@@ -218,6 +240,10 @@ class KeptVolumes:
         """Return the containers that have the volume, the oldest first."""
         users = [c for c in self._containers if point.name in mounted_volume_names(c.record.mounts)]
         return sorted(users, key=lambda user: user.record.created_at)
+
+
+def service_id(container: Container) -> str:
+    return (container.config.labels or {}).get(_SERVICE_ID, "")
 
 
 def _targets_within(containers: Iterable[Container], volume: str) -> set[str]:

@@ -180,7 +180,8 @@ class StackRoutes:
             result = deployments.dry_run(tx, proposal)
             losses.extend(result.losses)
             services = stack_objects(tx, name, Service)
-            volume_warnings.extend(volume_renewal.warnings(before, proposal.request, services))
+            to = proposal.target.number if proposal.target else 0
+            volume_warnings.extend(volume_renewal.warnings(before, proposal.request, services, to))
             if is_new:
                 visible = manager.store.visible_view(tx)
                 of_new_stack["Decisions"] = inspect_stack(visible, tx, name, {})

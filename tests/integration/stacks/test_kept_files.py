@@ -178,7 +178,7 @@ def test_code_in_an_images_volume_is_that_of_each_release(shell):
 
 # It notes each page that it sees, and first writes to its volume when it is stopped.
 PAGE_SCRIPT = """
-grep -q broken /www/page && sleep 1 && exit 1
+grep -q broken /www/page && echo 1 >/www/pid && sleep 3 && exit 1
 trap 'sort -u /seen >/www/seen; exit' TERM
 while true; do cat /www/page >>/seen; sleep 0.1; done
 """
@@ -204,4 +204,5 @@ def test_an_old_task_sees_no_later_release_and_its_first_write_is_kept(shell):
     in_task = "shoal service exec docs_web"
     wait_until(lambda: "seen" in shell.run(f"{in_task} ls /www"), "the write is there", 30)
     assert shell.run(f"{in_task} cat /www/page /www/seen").split() == ["two", "one"]
+    assert "pid" not in shell.run(f"{in_task} ls /www")
     shell.run("shoal stack rm --volumes docs")

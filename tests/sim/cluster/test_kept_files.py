@@ -205,3 +205,40 @@ async def test_plans_updates_and_rollbacks_name_copied_code_too():
             "service update --image blog:2 blog_web",
         ):
             assert (await cluster.shoal(line)).output.count("--renew-anon-volumes blog web") == 1
+
+
+async def test_a_rollback_returns_to_the_volume_of_its_deployment():
+    async with cluster_with_blog() as cluster:
+        await deploy_blog(cluster, 1)
+        only_process(cluster, "blog_web").write("/www/upload", "cat")
+        assert "databases and uploads included" in await deploy_blog(cluster, 2)
+        await deploy_blog(cluster, 2, "-V")
+        only_process(cluster, "blog_web").write("/www/upload", "dog")
+        renewed = only_process(cluster, "blog_web").path("/www").parent.name
+        assert renewed in (await cluster.shoal("stack rollback --to 2 blog")).output
+        assert blog_files(cluster) == {"theme": "2", "code": "1", "upload": "cat"}
+        await cluster.shoal("stack rollback --to 3 blog")
+        assert blog_files(cluster) == {"theme": "2", "code": "2", "upload": "dog"}
+        await cluster.shoal("stack rollback blog")
+        assert blog_files(cluster) == {"theme": "1", "code": "1", "upload": "cat"}
+
+
+async def test_an_edited_page_keeps_its_script_and_is_named_with_a_remedy():
+    def fill_in(task):
+        task.write("/www/page", task.read("/www/page").replace("@", task.env["API"]))
+
+    async def release(number, **labels):
+        files = {"/www/page": f"{number}.js @", f"/www/{number}.js": ""}
+        image = f"site:{number}"
+        cluster.registry.push(image, Program(on_start=fill_in), volumes=("/www",), files=files)
+        web = {"image": image, "environment": {"API": "${API:-one}"}, "deploy": {"labels": labels}}
+        return await deploy(cluster, "blog", {"web": web})
+
+    async with simulated_cluster() as cluster:
+        assert "/www/page" not in await release(1)
+        assert "/www/page" in (await cluster.shoal("stack env set blog API=two")).output
+        for number in (2, 3):
+            assert "/www/page" in await release(number)
+            assert blog_files(cluster) == {"page": "1.js one", "1.js": "", f"{number}.js": ""}
+        assert "/www/page" not in await release(4, **{"shoal.volumes": "anywhere"})
+        assert blog_files(cluster) == {"page": "4.js two", "4.js": ""}

@@ -286,3 +286,76 @@ async def test_a_change_from_redis_to_valkey_warns_of_the_dump():
     async with deployed_on_worker({"image": "redis:8"}) as cluster:
         cluster.registry.push("valkey:8", volumes=("/data",))
         assert "set-aside" in await deploy(cluster, "s", {"app": {"image": "valkey:8"}})
+
+
+def push_writer(cluster, name, **behaviour):
+    program = Program(on_start=lambda task: append_to(task, "/data/pid", name), **behaviour)
+    cluster.registry.push(name, program, volumes=("/data",))
+
+
+def set_aside_texts(cluster):
+    files = cluster["w1"].config.state_dir.glob("volumes/*.set-aside*/_data/pid")
+    return [path.read_text() for path in files]
+
+
+@pytest.mark.parametrize(
+    "is_overtaken", [pytest.param(False, marks=pytest.mark.release_check), True]
+)
+async def test_the_writes_of_a_task_that_never_serves_stop_no_other(is_overtaken):
+    check = {"test": "true", "interval": "2s", "retries": 6}
+    service = {"image": "app:1", "healthcheck": check, "deploy": ROUTED}
+    async with deployed_on_worker(service) as cluster:
+        push_writer(cluster, "app:bad", is_healthy=False, stop_s=5)
+        push_writer(cluster, "app:good", boot_s=6)
+        old = app(cluster)
+        await cluster.shoal("service update -d --image app:bad s_app")
+        await asyncio.sleep(5 if is_overtaken else 120)
+        await cluster.shoal("service update -d --image app:good s_app")
+        await cluster.until(lambda: not old.is_up)
+        [new] = [one for one in cluster.running("s_app") if one.is_up]
+        assert new.read("/data/pid") == "app:good"
+        assert set_aside_texts(cluster) == ["app:bad"]
+        await asyncio.sleep(3)
+        assert not cluster.view().find(Service)[0].anonymous_volumes[0].is_unwritten
+
+
+@pytest.mark.release_check
+async def test_the_writes_of_a_task_that_has_served_stay_if_it_ends_first():
+    async with deployed_on_worker({"image": "app:1", "deploy": ROUTED}) as cluster:
+        push_writer(cluster, "app:3")
+        old = app(cluster)
+        old.program = Program(stop_s=9)
+        await cluster.shoal("service update -d --image app:3 s_app")
+        await cluster.until(lambda: old.is_stopping)
+        await cluster.shoal("service scale -d s_app=0")
+        await cluster.until(lambda: not cluster.running("s_app"))
+        await cluster.shoal("service scale s_app=1")
+        assert app(cluster).read("/data/pid") == "app:3" * 2
+
+
+async def test_bytecode_caches_change_no_order():
+    async with deployed_on_worker({"image": "app:1", "deploy": ROUTED}) as cluster:
+        old = app(cluster)
+        old.write("/data/__pycache__/main.cpython-313.pyc", "1")
+        await deploy(cluster, "s", {"app": {"image": "app:2", "deploy": ROUTED}})
+        assert old.ended_s >= app(cluster).started_s + app(cluster).program.boot_s
+        assert not app(cluster).path("/data/__pycache__").exists()
+
+
+@pytest.mark.parametrize("image", ["app:1", "redis:7"])
+@pytest.mark.parametrize(
+    "writes_again", [False, pytest.param(True, marks=pytest.mark.release_check)]
+)
+async def test_a_drain_back_to_older_files_warns_too(image, writes_again):
+    async with deployed_on_worker({"image": image}) as cluster:
+        append_to(app(cluster), DUMP, "old")
+        await asyncio.sleep(2)
+        await cluster.shoal("node drain --wait w1")
+        await cluster.shoal("node activate w1")
+        if writes_again:
+            append_to(app(cluster), DUMP, "new")
+        await asyncio.sleep(2)
+        output = (await cluster.shoal("node drain m1")).output
+        is_redis = image == "redis:7"
+        assert ("s_app-data stays on m1" in output) == (writes_again or is_redis)
+        assert ("older files" in output) != is_redis

@@ -16,6 +16,7 @@ from tests.support.fakes.memory_proposer import START
 from worker.engine.model.container import Container
 from worker.runtime import logfile
 from worker.runtime.shim_client import ShimError
+from worker.volumes.image_files.split_volume import SplitVolume
 
 if TYPE_CHECKING:
     from tests.support.cluster.machine import Machine
@@ -51,6 +52,8 @@ class Process:
         self.started_s = self._loop.time()
         self.ended_s: float | None = None
         self._directory = machine.config.state_dir / "containers" / container.id
+        volumes = (Path(mount.source) for mount in self.record.mounts if mount.type == "volume")
+        self._inodes = {path: path.stat().st_ino for path in volumes if path.exists()}
 
     def __repr__(self) -> str:
         return f"<{self.name} ({self.image}) on {self.machine.name}>"
@@ -109,8 +112,17 @@ class Process:
         for mount in sorted(self.record.mounts, key=lambda mount: mount.destination, reverse=True):
             if mount.type in ("bind", "volume") and wanted.is_relative_to(mount.destination):
                 source = self.machine.directories.get(mount.source, mount.source)
-                return Path(source, mount.subpath, wanted.relative_to(mount.destination))
+                top = self._mounted(Path(source))
+                return Path(top, mount.subpath, wanted.relative_to(mount.destination))
         return self._directory / "upper" / wanted.relative_to("/")
+
+    def _mounted(self, source: Path) -> Path:
+        """A mount stays with its directory when a volume is split."""
+        if source in self._inodes:
+            other = SplitVolume(source).other
+            if other.exists() and other.stat().st_ino == self._inodes[source]:
+                return other
+        return source
 
     def read(self, inside: str) -> str:
         """Return the text of the container's file `inside`, which may be the image's."""

@@ -156,6 +156,9 @@ class FakeEngine:
     async def unwritten_volumes(self, task_id: str) -> tuple[str, ...]:
         return ()
 
+    async def note_serving(self, task_id: str) -> None:
+        """Do nothing: these containers have no anonymous volumes."""
+
     async def keep_journals(self, task: Task) -> None:
         """Do nothing: these containers have no files of their own."""
 

@@ -4,6 +4,7 @@ Only the paths of images are looked at, so uploads cost no time. Each change is 
 before it is made, so after a crash the next call finds out what has happened.
 """
 
+import itertools
 import logging
 import os
 import re
@@ -13,6 +14,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from worker.volumes.image_files import bytecode_caches
 from worker.volumes.image_files.image_file_access import ImageFileAccess
 from worker.volumes.image_files.image_tree import (
     NEW_VOLUME,
@@ -28,6 +30,7 @@ from worker.volumes.project_files.project_file_record import REMOVAL, Entry, Rec
 from worker.volumes.project_files.project_file_rules import Action
 
 _DELETED_MAX = 2000  # entries of paths that the volume no longer has
+_HEAD_BYTES = 1024  # a file without a zero byte among these is taken for a text
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +61,7 @@ class ImageFiles:
             for path, version in tree.versions().items():
                 entries[path] = rules.after_write(entries.get(path, Entry()), version)
         entries = _with_few_deleted(entries)
+        earlier = replace(earlier, conflicts=(), added_since_conflict=())
         self._note(replace(earlier, entries=entries, image=image.image_id, mount_points=()))
 
     def note_following(self, follows_image: bool) -> None:
@@ -134,6 +138,10 @@ class ImageFiles:
                 with os.scandir(fd) as children:
                     for child in children:
                         path = rules.join(directory, child.name)
+                        if bytecode_caches.is_cache(path):
+                            if child.is_dir(follow_symlinks=False):
+                                directories.append(path)
+                            continue
                         info = child.stat(follow_symlinks=False)
                         is_directory = stat.S_ISDIR(info.st_mode)
                         is_shoals = path in mount_points and (is_directory or not info.st_size)
@@ -142,7 +150,7 @@ class ImageFiles:
                         unseen.discard(path)
                         if is_directory:
                             directories.append(path)
-        yield from sorted(unseen, reverse=True)
+        yield from sorted(itertools.filterfalse(bytecode_caches.is_cache, unseen), reverse=True)
 
     def _is_unchanged(
         self, path: str, info: os.stat_result, entries: Mapping[str, Entry], checked: set[int]
@@ -235,10 +243,12 @@ class ImageFiles:
         if self.record.image == image.image_id and not is_restored:
             return
         entries = {path: self._recover(path, entry) for path, entry in self.record.entries.items()}
+        bytecode_caches.drop(self._volume, entries, mounted)
         settled = {path for path, entry in entries.items() if entry.settled}
         with open_tree(image) as tree:
             wanted = tree.versions()
-            paths = sorted(settled - wanted.keys(), reverse=True)
+            self._find_conflicts(entries, wanted)
+            paths = sorted(_removable(self.record, settled, wanted), reverse=True)
             paths += [path for path in wanted if entries.get(path, Entry()).settled != wanted[path]]
             free = [path for path in paths if path not in mounted]
             self._merge(tree, wanted, entries, free)
@@ -246,6 +256,37 @@ class ImageFiles:
         entries = _with_few_deleted(entries)
         image_id = image.image_id if free == paths else rules.UNKNOWN
         self._note(replace(self.record, entries=entries, image=image_id))
+
+    def _find_conflicts(self, entries: Mapping[str, Entry], wanted: Mapping[str, str]) -> None:
+        """Put the conflicts with the versions `wanted` into the record, for its next write."""
+        conflicts = tuple(
+            path
+            for path, entry in entries.items()
+            if path in wanted and rules.digest_of(wanted[path]) != rules.digest_of(entry.settled)
+            if self._is_edited_text(path, entry, wanted[path])
+        )
+        settled = {path for path, entry in entries.items() if entry.settled}
+        added = wanted.keys() - settled if conflicts else set()
+        if conflicts and set(conflicts).issubset(self.record.conflicts):
+            added |= settled.intersection(self.record.added_since_conflict)
+        self.record = replace(
+            self.record, conflicts=conflicts, added_since_conflict=tuple(sorted(added))
+        )
+
+    def edited_texts(self) -> list[str]:
+        """Return the image's text files that a task has changed."""
+        entries = self.record.entries
+        return [path for path, entry in entries.items() if self._is_edited_text(path, entry)]
+
+    def _is_edited_text(self, path: str, entry: Entry, wanted: str = "") -> bool:
+        """Other files, such as a database that the image has seeded, are meant to differ."""
+        if not entry.settled or bytecode_caches.is_cache(path):
+            return False
+        with self._volume.open(path, stat.S_IFREG) as fd:
+            if fd is None or b"\0" in os.pread(fd, _HEAD_BYTES, 0):
+                return False
+        versions = (entry.settled, wanted)
+        return self._volume.digest_among(path, versions) not in map(rules.digest_of, versions)
 
     def is_outdated(self, image: ImagePath) -> bool:
         """Say whether `image` has other files than the image that the volume has followed."""
@@ -339,6 +380,17 @@ def populate(data: Path, image: ImagePath, *, is_in_use: bool) -> None:
     # An entry point may have given the directory to a server that saves only when it stops.
     if is_in_use and before.st_uid and not data.stat().st_uid:
         os.chown(data, before.st_uid, before.st_gid)
+
+
+def _removable(record: Record, settled: set[str], wanted: Mapping[str, str]) -> set[str]:
+    """Return the paths that go with their image. A page that stays may need the old scripts."""
+    removed = settled - wanted.keys()
+    if not record.conflicts:
+        return removed
+    files = {path for path in wanted if rules.digest_of(wanted[path]) != rules.DIRECTORY}
+    in_the_way = {path for path in removed if not files.isdisjoint(rules.parents(path))}
+    caches = filter(bytecode_caches.is_cache, removed)
+    return removed.intersection(record.added_since_conflict).union(in_the_way, caches)
 
 
 def _is_due(entry: Entry, present: str, wanted: str) -> bool:

@@ -5,6 +5,7 @@ directory, so the two can be exchanged. The methods block: call them in a thread
 
 volumes/NAME/split/_data       the directory that is not the volume's `_data`, beside its record
 volumes/NAME/split/owners      the inode of the old directory, and the ids of its containers
+volumes/NAME/split/untried     exists until the new task serves
 volumes/NAME/split/INODE.json  the record of that directory, during an exchange
 """
 
@@ -29,10 +30,14 @@ class SplitVolume:
         self._data = data
         self._directory = data.with_name("split")
         self._owners = self._directory / "owners"
+        self._untried = self._directory / "untried"
         self.other = self._directory / DATA
 
-    def split(self, image: ImagePath, owners: Collection[str]) -> None:
-        """Leave the present directory to the containers `owners`, and make one from `image`."""
+    def split(self, image: ImagePath, owners: Collection[str], *, is_untried: bool = False) -> None:
+        """Leave the present directory to the containers `owners`, and make one from `image`.
+
+        With `is_untried`, what is written to the new one is no data until `note_serving`.
+        """
         if self._directory.exists() or self._data.is_symlink() or self._data.is_mount():
             return
         self.other.mkdir(parents=True)
@@ -40,15 +45,25 @@ class SplitVolume:
         copy_up(image.layers, image.path, self.other)
         files = ImageFiles(self.other)
         files.note_copy(image, earlier=ImageFiles(self._data).record)
+        if is_untried:
+            self._untried.touch()
         atomic_files.sync_file_system(self.other)
         atomic_files.replace(self._owners, " ".join((_inode(self._data), *owners)).encode())
         self._exchange()
 
+    def note_serving(self, container_id: str) -> None:
+        if self._untried.exists() and container_id not in self._owners.read_text().split():
+            self._untried.unlink()
+            atomic_files.sync_directory(self._directory)
+
+    def is_untried(self) -> bool:
+        return self._untried.exists()
+
     def join(self, running: set[str], mounted: Collection[str]) -> bool:
         """Keep only the directory of the `running` containers, with what was written to both.
 
-        Nothing changes while both are in use. Return False if both have written to the same path:
-        then call `give_away`. Safe to repeat.
+        Nothing changes while both are in use. Return False if both have written to the same path,
+        or a task has written and ended without serving: then call `give_away`. Safe to repeat.
         """
         if not self._directory.exists():
             return True
@@ -60,7 +75,11 @@ class SplitVolume:
                 return True
             if running and old_runs != (inode == _inode(self._data)):
                 self._exchange()
-            if not ImageFiles(self._data).take_writes(ImageFiles(self.other), mounted):
+            ended = ImageFiles(self.other)
+            if old_runs and self.is_untried():
+                if ended.is_written((), set()):
+                    return False
+            elif not ImageFiles(self._data).take_writes(ended, mounted):
                 return False
         self._remove()
         return True

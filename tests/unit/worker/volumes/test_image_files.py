@@ -111,7 +111,8 @@ def test_only_what_is_written_outlives_releases(tmp_path, one, two, written, has
         ImageFiles(data).find_origin([two], [one])
     for image, files in ((two, TWO), (one, ONE), (two, TWO)):
         ImageFiles(data).follow(image)
-        assert read(data) == {path: text for path, text in (files | written).items() if text}
+        held = {"old/a": "a"} if written.get("app.yml") else {}  # the edited file may need it
+        assert read(data) == {path: text for path, text in (held | files | written).items() if text}
         assert is_written(data) == bool(written)
 
 
@@ -309,3 +310,17 @@ def test_a_running_server_stays_the_owner_of_its_empty_volume(tmp_path, is_in_us
     os.chown(data, 999, 999)
     populate(data, image, is_in_use=is_in_use)
     assert data.stat().st_uid == owner
+
+
+@pytest.mark.parametrize("shipped", [{}, {"__pycache__/a.pyc": "image"}], ids=str)
+def test_bytecode_is_no_write_and_outlives_no_image(tmp_path, shipped):
+    first = make_image(tmp_path / "first", {"a.py": "1", "old/b.py": "1"} | shipped)
+    second = make_image(tmp_path / "second", {"a.py": "2"} | shipped)
+    data = make_volume(tmp_path / "volume", first)
+    write(data, {"__pycache__/a.pyc": "1", "old/__pycache__/b.pyc.1403": "1"})
+    assert not is_written(data)
+    ImageFiles(data).follow(second)
+    assert read(data) == {"a.py": "2"} | shipped
+    assert not (data / "old").exists()
+    write(data, {"__pycache__/notes": "n"})
+    assert is_written(data)

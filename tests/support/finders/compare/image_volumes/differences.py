@@ -2,6 +2,7 @@
 
 Shoal keeps each written file that Compose or 0.7.0 keeps. All other files are those of 0.6.0, which
 gives each task a new volume. Where nothing was written, it fails no request unless 0.6.0 does.
+Beside an edited file that the image changes, too, the files of its own image may stay.
 """
 
 from collections.abc import Iterator, Mapping
@@ -47,6 +48,7 @@ class _Judge:
         if case.content == "filled at start":
             self._written[cases.COPIED_FILE] = "build 1"
         self._excused: set[str] = set()
+        self._beside_edit: set[str] = set()
         self._dump_format = 0
         self._node = ""
 
@@ -55,6 +57,8 @@ class _Judge:
         if write := step.write:
             self._written[write.path] = None if write.command == "delete" else f"write {number}"
             self._excused.discard(write.path)
+            if write.path == "/data/changing.yml":
+                self._beside_edit.add(f"build {self._case.steps[number - 1].version.build}")
             self._dump_format = cases.DUMP_FORMATS[self._case.steps[number - 1].version.build]
         # Compose has no second node, so only 0.7.0 can say that a task has to wait for its files.
         if step.action == "drain" and ours.node != self._node and not theirs[KEEPING].waited:
@@ -88,6 +92,8 @@ class _Judge:
         paths = {path for seen in (ours, *theirs.values()) for path in seen.files}
         for path in sorted(paths - self._written.keys()):
             if path.startswith("/data/set-aside-"):
+                continue
+            if path not in theirs[RENEWING].files and ours.files.get(path) in self._beside_edit:
                 continue
             # A stateful service also keeps the files of its first image.
             oracle = KEEPING if self._case.kind == "database" and path not in MOUNTS else RENEWING
