@@ -27,7 +27,7 @@ from common.reason_codes import Reason
 if TYPE_CHECKING:
     from cli.client.api_types import Service
 
-_FIELDS = ("Stack", "Image", "Status", "Command", "Error")
+_FIELDS = ("Stack", "Image", "State", "Command", "Error")
 _NAME_IN_FILE = "com.docker.stack.image"  # a label of `docker stack deploy`
 
 
@@ -49,7 +49,7 @@ def outdated(client: Client, every: bool, output: str, name: str | None) -> None
     """List the deployed images whose tags have moved.
 
     Each has the command that takes the new image. Without STACK, checks all stacks. Needs no
-    checkout, and pulls and changes nothing. An image that cannot be compared has the status
+    checkout, and pulls and changes nothing. An image that cannot be compared has the state
     unknown, and the exit code is then 1.
     """
     stacks = client.get("/shoal/stacks") if name is None else [client.get(stack_path(name))]
@@ -60,11 +60,11 @@ def outdated(client: Client, every: bool, output: str, name: str | None) -> None
     tags = (image.tag for image in users if image.digest and not image.exemption)
     answers = fetch_in_parallel(tags, functools.partial(_look_up, client))
     items = [_compare(image, users[image], answers.get(image.tag, "")) for image in sorted(users)]
-    shown = [item for item in items if every or item["Status"] in ("outdated", "unknown")]
+    shown = [item for item in items if every or item["State"] in ("outdated", "unknown")]
     rows = [[item[field] for field in _FIELDS] for item in shown]
     headings = [field.upper() for field in _FIELDS]
     fmt.show_list(headings, rows, shown, quiet=False, output=output, below=("ERROR", "COMMAND"))
-    if unknown := sum(item["Status"] == "unknown" for item in items):
+    if unknown := sum(item["State"] == "unknown" for item in items):
         raise CliError(f"{fmt.pluralize(unknown, 'image')} could not be compared")
 
 
@@ -129,22 +129,22 @@ def _compare(
         "Stack": image.stack,
         "Image": image.tag,
         "Services": sorted(service["Spec"]["Name"] for service in services),
-        "Status": "unknown",
+        "State": "unknown",
         "Digest": image.digest,
         "RegistryDigest": "",
         "Command": "",
         "Error": "",
     }
     if image.exemption:
-        return item | {"Status": image.exemption}
+        return item | {"State": image.exemption}
     command = _update_command(image.stack, services)
     if not image.digest:
         return item | {"Command": command, "Error": "it was deployed without a digest"}
     if isinstance(answer, CliError):
         return item | {"Error": str(answer)}
     if answer == image.digest:
-        return item | {"Status": "current", "RegistryDigest": answer}
-    return item | {"Status": "outdated", "RegistryDigest": answer, "Command": command}
+        return item | {"State": "current", "RegistryDigest": answer}
+    return item | {"State": "outdated", "RegistryDigest": answer, "Command": command}
 
 
 def _update_command(stack: str, services: list["Service"]) -> str:

@@ -135,9 +135,9 @@ async def test_outdated_names_moved_tags_without_a_pull_and_its_commands_take_th
         for row in rows:
             await cluster.shoal(row["Command"].removeprefix("shoal "))
         rows = await json_rows(cluster, "stack outdated --all shop")
-        assert sorted(row["Status"] for row in rows) == [*["current"] * 3, "pinned"]
+        assert sorted(row["State"] for row in rows) == [*["current"] * 3, "pinned"]
 
-        statuses = "stack outdated shop --format '{{.Image}} {{.Status}}'"
+        statuses = "stack outdated shop --format '{{.Image}} {{.State}}'"
         await cluster.shoal("service update -d --no-resolve-image --image db:1 shop_pinned")
         registry.remove("web:1")
         result = await cluster.attempt(statuses)
