@@ -93,13 +93,18 @@ class _Judge:
         for path in sorted(paths - self._written.keys()):
             if path.startswith("/data/set-aside-"):
                 continue
-            if path not in theirs[RENEWING].files and ours.files.get(path) in self._beside_edit:
+            if path not in theirs[RENEWING].files and self._is_beside_edit(path, ours):
                 continue
             # A stateful service also keeps the files of its first image.
             oracle = KEEPING if self._case.kind == "database" and path not in MOUNTS else RENEWING
             if ours.files.get(path) != theirs[oracle].files.get(path):
                 what = "a mount point" if path in MOUNTS else "an image's file"
                 yield f"{what} differs: {_contrast(path, ours, oracle, theirs)}"
+
+    def _is_beside_edit(self, path: str, ours: Seen) -> bool:
+        """Say whether `path` is a file from the image of an edited file, or has such a file."""
+        within = (text for file, text in ours.files.items() if f"{file}/".startswith(f"{path}/"))
+        return not self._beside_edit.isdisjoint(within)
 
     def _outages(self, theirs: Mapping[str, Seen], ours: Seen) -> Iterator[str]:
         oracle = KEEPING if self._written else RENEWING
