@@ -109,7 +109,7 @@ def _merge_trees(old: Tree, new: Tree, kept: Entries, taken: Entries) -> Tree:
 def _only(project: Project, entries: Entries) -> Project:
     """Return the part of `project` that has `entries`, to ask for its variables."""
     tree = {kind: _entries(project.tree, kind, keys) for kind, keys in entries.items()}
-    origins = {}
+    origins: dict[tuple[Keys, str], None] = {}
 
     def collect(text: str, keys: Keys) -> str:
         if isinstance(text, InterpolatedString):
