@@ -39,6 +39,7 @@ async def test_a_shared_variable_reaches_only_the_named_services(cluster, env_fi
     assert await urls_after("env set shop BASE=b") == ["new:2/b", "old:1/b"]
     decisions = await output_of(cluster, "stack inspect --format json shop")
     assert "worker keeps its earlier HOST, PORT" in decisions
+    assert "shoal stack deploy shop worker" in decisions
     assert await urls_after("rollback --keep-env --to 1 shop") == ["new:2/b", "old:1/b"]
     assert await urls_after("env set shop HOST=new") == ["new:2/b", "new:1/b"]
     await release("shop worker", "HOST=new\nPORT=2")

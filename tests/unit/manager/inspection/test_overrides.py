@@ -76,10 +76,11 @@ CASES = [
 ]  # fmt: skip
 # These have a test of their own below. tests/integration/stacks/test_stack_inspect.py has the
 # overrides that need nodes: of a home, of awaited ports, and of a built image.
+# tests/sim/cluster/test_left_out_services.py has that of held variables.
 OTHERS = {
     "image", "variables", "not approved", "rename", "networks", "notes", "data version",
     "health check", "must answer", "anonymous volume", "host name", "registry login", "home",
-    "maintenance", "awaited ports",
+    "maintenance", "awaited ports", "stopped", "held variables",
 }  # fmt: skip
 
 
@@ -124,6 +125,12 @@ def test_a_maintenance_can_be_ended(project):
     deployed(project, ROUTED).team.update(lambda tx: maintenance.begin(tx, "shop.test", ()))
     project.follow(project.row("maintenance", "shop.test")["Override"])
     assert not project.team.store.view().find(RouteMaintenance)
+
+
+def test_a_stopped_service_can_be_started(project):
+    deployed(project, WEB).follow("shoal stack stop --detach s")
+    project.follow(project.row("stopped")["Override"] + " --detach")
+    assert project.service().stopped_at is None
 
 
 def test_a_bind_mount_can_become_a_volume(project):
