@@ -72,11 +72,13 @@ def choose_node_with_data(
 
 
 def volume_writer_conflict(view: View, task: Task, node_id: str) -> Cause:
-    """Return why `task` has to wait, if it would be a second writer of a volume on this node."""
+    """Return why `task` has to wait, if its volume on this node has a writer or is on its way."""
     service = view.get(Service, task.service_id)
     if service is None or not local_volumes.has_local_data(task.spec):
         return NO_CAUSE
     if cause := _waits_anywhere(view, service, task):
+        return cause
+    if cause := _waits_for_arrival(view, service, task, node_id):
         return cause
     writer = homes.writer_conflicts(view, service, task).get(node_id)
     return _waits_for_writer(*writer) if writer is not None else NO_CAUSE
@@ -423,6 +425,16 @@ def _waits_for_move(view: View, service: Service, task: Task) -> Cause:
             )
             at = location.node_id if location is not None else ""
             if other.id == service.id or at in (move.source, move.destination):
+                return Cause(Reason.VOLUME_MOVING, move.waiting_reason)
+    return NO_CAUSE
+
+
+def _waits_for_arrival(view: View, service: Service, task: Task, node_id: str) -> Cause:
+    """Keep a global task, such as a backup job's, from creating the volume that a move brings."""
+    for volume in local_volumes.task_volumes(service, task.slot, task.spec):
+        for other in view.find(Service, moved_volume=volume.name):
+            move = other.volume_move
+            if move is not None and (move.state, move.destination) == ("placing", node_id):
                 return Cause(Reason.VOLUME_MOVING, move.waiting_reason)
     return NO_CAUSE
 
