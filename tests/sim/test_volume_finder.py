@@ -303,6 +303,12 @@ CASES = {
         "deploy queue; elect; scale queue 0; volume-rm --all-nodes part-1; swarm-backup; deploy "
         "queue; move part-2 @part-1+2; off @part-2; swarm-restore; remedy"
     ),
+    "a backup that has waited follows a move": (
+        "deploy db; drain @data; back-up db ~1; late @data ~0.01; move data @data+2"
+    ),
+    "a node boots with forgotten files": (
+        "deploy db worker; off @uploads; late @uploads; forget uploads"
+    ),
 }
 
 

@@ -111,6 +111,7 @@ class Judge:
         # Service and volume -> slot -> the copy that its last task had
         self._had: dict[tuple[str, str], dict[int, Copy]] = collections.defaultdict(dict)
         self._ever: dict[tuple[str, str], set[Copy]] = collections.defaultdict(set)
+        self._task_copies: set[tuple[str, Copy]] = set()  # by the ids of tasks that have started
         self._aside: set[int] = set()  # main writes of tasks that were allowed files of their own
         self._split: set[str] = set()  # volumes of which the user was told that they are split
         self._spread: set[str] = set()  # volumes of which tasks were allowed their own copies
@@ -249,6 +250,7 @@ class Judge:
             self._check_writers(container, use)
             self._had[container.service, use.volume][container.task.slot] = use.copy
             self._ever[container.service, use.volume].add(use.copy)
+            self._task_copies.add((container.task.id, use.copy))
         self._write(container)
 
     def swapped(self, machine: Machine, volume: str, copy: Copy) -> None:
@@ -292,6 +294,8 @@ class Judge:
             return
         if is_first and lacking <= self._aside:  # a further replica was quicker, on an equal copy
             return
+        if container.machine.is_late and (container.task.id, use.copy) in self._task_copies:
+            return  # a node that boots and hears no manager resumes its tasks; `why` has to tell
         had = self._had[container.service, volume]
         if volume in self._split and use.copy is had.get(container.task.slot):
             return  # nothing moves by itself
