@@ -259,6 +259,7 @@ role-finder: packages setup ## look for ways out of a role, until Ctrl-C: make r
 
 .PHONY: release-finder
 release-finder: packages setup ## look for wrong verdicts on broken and odd releases: make release-finder SEEDS=200, or SEEDS=500-599 (root)
+	@./tests/support/install/packages.sh php
 	@$(BIN)/python -m tests.support.finders.release_finder $(if $(SEEDS),--seeds $(SEEDS)) $(if $(CASE),--case '$(CASE)') $(ARGS)
 
 .PHONY: route-finder

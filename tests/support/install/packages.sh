@@ -26,7 +26,8 @@
 #   crun, runc, tini           other OCI runtimes, and an init program for containers
 # With the argument "base", only Python and what a lab needs. With "test", only what `make test` uses. With "vm", also
 # the packages for virtual machines (`lab.vm`); with "vm arm64", also those that emulate a 64-bit Arm processor.
-# With "databases", also RabbitMQ, which only `make database-test` needs.
+# With "databases", also RabbitMQ, which only `make database-test` needs. With "php", also PHP-FPM, for
+# `make release-finder`.
 set -euo pipefail
 
 missing=()
@@ -85,6 +86,9 @@ fi
 if [ "${1:-}" = databases ]; then
     need rabbitmq-server rabbitmq-server
 fi
+if [ "${1:-}" = php ]; then
+    compgen -G '/usr/sbin/php-fpm*' >/dev/null || missing+=(php-fpm)
+fi
 if [ "${1:-}" = vm ]; then
     need qemu-system-x86_64 qemu-system-x86
     need qemu-img qemu-utils
@@ -110,7 +114,7 @@ if [ -n "$(apt-cache show docker-cli 2>/dev/null)" ]; then # a package that is o
     [[ " ${missing[*]} " != *" docker.io "* ]] || missing+=(docker-cli)
 fi
 # Keep Debian from starting these programs as services.
-if printf '%s\n' "${missing[@]}" | grep -qxE 'docker.io|docker-registry|firewalld|haproxy|nginx-light|openssh-server|pebble|postgresql|prometheus|rabbitmq-server|redis-server' && [ ! -e /usr/sbin/policy-rc.d ]; then
+if printf '%s\n' "${missing[@]}" | grep -qxE 'docker.io|docker-registry|firewalld|haproxy|nginx-light|openssh-server|pebble|php-fpm|postgresql|prometheus|rabbitmq-server|redis-server' && [ ! -e /usr/sbin/policy-rc.d ]; then
     printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d
     chmod +x /usr/sbin/policy-rc.d
     trap 'rm -f /usr/sbin/policy-rc.d' EXIT
