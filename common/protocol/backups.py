@@ -48,6 +48,7 @@ class BackupVolume(msgspec.Struct, frozen=True, kw_only=True):
     # The next two are set only for a service with the label shoal.replicated (since 0.6.0).
     saved_as: str = ""  # SAVE: the name of the snapshot, if that is not `name`
     restore_id: str = ""  # RESTORE: if not empty, it is written to RESTORED_FILE in the volume
+    replaces: str = ""  # RESTORE of a path: the volume that gets it, if its services still run
 
 
 class BackupTask(msgspec.Struct, frozen=True, kw_only=True):
@@ -79,5 +80,6 @@ class BackupResult(msgspec.Struct, frozen=True, kw_only=True):
     notes: tuple[str, ...] = ()  # for the user: what a check has shown, or a warning of OPEN
     ages: dict[str, VolumeAge] = {}  # SAVE: by the name of the snapshot
     layer_data: dict[str, tuple[str, ...]] = {}  # FIND_DATA: paths, by task
+    stop_reason: str = ""  # RESTORE with `replaces`: why the services have to stop after all
     failure: str = ""  # LOCKED, DAMAGED or PAUSE_TOO_SHORT; other failures are the reply's error
     error: str = ""  # the text for `failure`

@@ -55,6 +55,9 @@ GATES: dict[str, Gate] = {
     "volume_renewal": Gate(
         "0.8.0", "renewed anonymous volumes", fields={"Deployment": ("steps.renewed_volumes",)}
     ),
+    "online_restore": Gate(
+        "0.8.0", "restores without a stop", fields={"Service": ("volume_move.is_online",)}
+    ),
     "overlay_check": Gate(
         "0.8.0",
         "overlay checks of new nodes",

@@ -42,7 +42,7 @@ from manager.volume_operations.finalizers import ChangeStuck, Finalizer, create_
 from manager.volume_operations.move_checks import bind_mount_warnings, job_warnings
 from manager.volume_operations.multi_node_changes import merge_progress, parent_change_id
 from manager.volume_operations.node_volume_client import NodeVolumeClient
-from manager.volume_operations.prepared_change import PreparedChange, Progress
+from manager.volume_operations.prepared_change import PreparedChange, Progress, StopNeeded
 from manager.volume_operations.progress_log import ProgressLog, replay_progress
 from manager.volume_operations.service_startup import StartupMonitor
 from manager.volume_rules import member_volumes, record_updates
@@ -236,12 +236,7 @@ class VolumeChangeRunner:
             prepared, create_finalizer(prepared, self._store, self._disks)
         )
         is_new = prepared.work is not None
-        first = (
-            f"stopping {prepared.affected_services_text}"
-            if prepared.affected_services and is_new
-            else ""
-        )
-        run.log.add(Progress(id=id, step=first))
+        run.log.add(Progress(id=id, step=prepared.stop_announcement if is_new else ""))
         if is_new:  # the user can still cancel
             for note in (
                 *bind_mount_warnings(
@@ -291,6 +286,7 @@ class VolumeChangeRunner:
             await asyncio.wait((working, cancelled), return_when=asyncio.FIRST_COMPLETED)
         finally:
             await cancel_and_wait(working, cancelled)
+        change = run.prepared.change  # it may not be online any more
         if run.cancelled.is_set():
             return replace(change, error=f"the {prepared.title} was cancelled")
         run.can_be_cancelled = False
@@ -299,7 +295,7 @@ class VolumeChangeRunner:
             await self._store.update(partial(self._commit, run))
         except ShoalError as error:
             return replace(change, error=describe_error(error)[:ERROR_MAX])
-        if prepared.affected_services:
+        if prepared.affected_services and not change.is_online:
             where = hostname_or_id(prepared.destination)
             run.log.add(Progress(step=f"starting {prepared.affected_services_text} on {where}"))
         return replace(change, state=PLACING)
@@ -325,9 +321,29 @@ class VolumeChangeRunner:
             await self.wait_until(partial(_has_stopped, run.prepared, later))
             await self._store.update(partial(_stop, run.prepared, later))
         await self.wait_until(partial(_has_stopped, run.prepared, set()))
-        async with contextlib.aclosing(work()) as reports:
-            async for progress in reports:
-                run.log.add(progress)
+        try:
+            async with contextlib.aclosing(work()) as reports:
+                async for progress in reports:
+                    run.log.add(progress)
+        except StopNeeded as reason:
+            await self._take_offline(run, str(reason)[:ERROR_MAX])
+
+    async def _take_offline(self, run: _RunningChange, reason: str) -> None:
+        """Stop the services of a restore that began online."""
+        online = run.prepared
+        change = replace(online.change, is_online=False)
+        offline = replace(online, change=change, stop_reason=reason)
+
+        def stop(tx: Tx) -> None:
+            change_state.check_suspended(tx, online.services, online.change)
+            change_state.advance_state(tx, change.id, None)
+            _hold(offline, tx)
+
+        run.log.add(Progress(step=offline.stop_announcement))
+        await self._store.update(stop)
+        run.prepared = offline
+        run.completion = create_finalizer(offline, self._store, self._disks)
+        await self.wait_until(partial(_has_stopped, offline, set()))
 
     async def _complete(self, run: _RunningChange, change: Change) -> None:
         """Finish a change whose files are complete, and give up any other."""
@@ -461,7 +477,7 @@ def _has_stopped(prepared: PreparedChange, later: set[str], view: View) -> bool:
     if node is None or node.status.state is NodeState.DOWN:
         raise Unavailable(f"node {change.required_node_id} was lost")
     due = (service for service in prepared.services if service.id not in later)
-    return change_state.are_tasks_stopped(view, due, change)
+    return change.is_online or change_state.are_tasks_stopped(view, due, change)
 
 
 def _report_delay(run: _RunningChange, change: Change) -> None:
@@ -490,7 +506,7 @@ def _failure(
 ) -> str:
     """Return `reason`, followed by what has happened to the volumes and their services."""
     sentences, old = [prepared.insert_node_names(reason)], view.get(Node, prepared.source.id)
-    if prepared.affected_services and old is not None and old.status.state is not NodeState.DOWN:
+    if prepared.stop_announcement and old is not None and old.status.state is not NodeState.DOWN:
         stopped = prepared.affected_services_text
         sentences.append(f"{stopped[0].upper()}{stopped[1:]} starts again on {hostname_or_id(old)}")
     result = f"Nothing was {prepared.change.verb}"

@@ -52,7 +52,7 @@ def suspend_services(
         ):
             raise Conflict(f"service {service.spec.name} has changed meanwhile; try again")
         tx.put(replace(found, volume_move=change.to_stored()))
-        if found.id not in later:
+        if found.id not in later and not change.is_online:
             stop_tasks(tx, found, change)
 
 

@@ -1,6 +1,6 @@
 """The changes that give services other files, and their stored form.
 
-All of them stop the tasks, and go through these states:
+They stop the tasks, unless plain files are restored (`is_online`), and go through these states:
 
   copying         new tasks wait while the files are copied or restored; it can still be given up
   placing         the files are complete, and get their name; the cluster finishes this in any case
@@ -24,6 +24,7 @@ class _Change(msgspec.Struct, frozen=True, kw_only=True):
     destination: str  # id of the node on which the services run afterwards
     state: str = COPYING
     error: str = ""  # why it does not continue
+    is_online: bool = False
 
 
 class Move(_Change, frozen=True, kw_only=True):
@@ -96,6 +97,7 @@ class Swap(_Change, frozen=True, kw_only=True):
             state=self.state,
             error=self.error,
             swaps=self.swaps,
+            is_online=self.is_online,
             is_of_one_slot=self.is_of_one_slot,
         )
 
@@ -132,7 +134,11 @@ def from_stored(stored: VolumeMove) -> Change:
         volumes = (CompanionVolume(name=stored.volume, old_name=stored.old_name), *stored.more)
         change = Move(id=id, source=source, destination=destination, volumes=volumes)
     return msgspec.structs.replace(
-        change, state=stored.state, error=stored.error, is_of_one_slot=stored.is_of_one_slot
+        change,
+        state=stored.state,
+        error=stored.error,
+        is_of_one_slot=stored.is_of_one_slot,
+        is_online=stored.is_online,
     )
 
 

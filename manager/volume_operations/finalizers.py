@@ -299,11 +299,17 @@ class _PathRestoreFinalizer(_RestoreFinalizer):
 
     async def final_hints(self) -> list[str]:
         node, [one] = self._prepared.destination, self._swap.swaps
+        hints = []
+        if self._swap.is_online:
+            hints.append(
+                f"nothing was stopped; restart a service that reads {one.path} only at its start"
+            )
         if await self._disks.inspect_volume(node.id, one.old_name) is None:
-            return []
+            return hints
         return [
+            *hints,
             f"the replaced {one.path} stays in volume {one.old_name}; when you do not need it any "
-            f"more: {volume_rm_command(self._store.view(), node, [one.old_name])}"
+            f"more: {volume_rm_command(self._store.view(), node, [one.old_name])}",
         ]
 
     def finish(self, tx: Tx, now: dt.datetime) -> None:

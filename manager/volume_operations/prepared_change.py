@@ -30,6 +30,10 @@ class Progress(Model, frozen=True, kw_only=True):
     is_done: bool = False
 
 
+class StopNeeded(Exception):
+    """Ends the `work` of an online restore whose files are ready, but not plain. It says why."""
+
+
 class PreparedChange(msgspec.Struct, frozen=True, kw_only=True):
     """A change that was checked and can start, or one that an earlier leader began."""
 
@@ -48,6 +52,7 @@ class PreparedChange(msgspec.Struct, frozen=True, kw_only=True):
     # The other volumes that a restore leaves on a lost node, each with whether it needs no backup.
     # Its services start with empty ones.
     emptied: dict[str, bool] = {}
+    stop_reason: str = ""  # why the restore of a path is not online
     room: int = 0  # bytes that a restore needs
     leaves_silent_home: bool = False  # such a restore fails if its source returns in time
 
@@ -79,6 +84,14 @@ class PreparedChange(msgspec.Struct, frozen=True, kw_only=True):
             names = list(dict.fromkeys(f"{user.spec.name}.{slot}" for user, slot in slots if slot))
         kind = "replica" if change.is_of_one_slot else "service"
         return f"{kind}{'s' if len(names) > 1 else ''} {', '.join(names)}"
+
+    @property
+    def stop_announcement(self) -> str:
+        """Return the line that comes before any task stops, or "" if none does."""
+        if self.change.is_online or not self.affected_services:
+            return ""
+        reason = f", because {self.stop_reason}" if self.stop_reason else ""
+        return f"stopping {self.affected_services_text}{reason}"
 
     def insert_node_names(self, text: str) -> str:
         """Return `text` with the names of the two nodes in place of their ids."""

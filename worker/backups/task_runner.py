@@ -15,6 +15,7 @@ from worker.backups.kept_copies import KeptCopies
 from worker.backups.restic import Restic
 from worker.backups.restic_container import ResticRunner
 from worker.backups.staging_copy import LastBackup
+from worker.backups.stop_reasons import find_stop_reason
 from worker.backups.volume_restores import measure_restore_size, restore_volumes
 from worker.backups.volume_snapshots import back_up_volumes
 
@@ -64,6 +65,10 @@ class BackupTaskRunner:
                 return BackupResult(needed_bytes=await measure_restore_size(restic, task.volumes))
             case backups.RESTORE:
                 await restore_volumes(restic, task.volumes)
+                for volume in task.volumes:
+                    if volume.replaces:
+                        reason = await find_stop_reason(restic.host.engine, volume)
+                        return BackupResult(stop_reason=reason.encode(errors="replace").decode())
             case backups.CHECK:
                 return BackupResult(notes=await check_volume_backups(restic, task))
             case backups.CHECK_REPOSITORY:

@@ -43,7 +43,7 @@ def find_data_paths(layer: Path) -> dict[str, bool]:
     found = {}
     with contextlib.suppress(OSError):  # the container deletes files, or is removed
         for path, parent in islice(_entries(layer), ENTRIES_MAX):
-            if (header := _header(path.name, parent)) == SQLITE_HEADER:
+            if (header := read_header(path.name, parent)) == SQLITE_HEADER:
                 found[str(path)] = True
             elif header and (named := [one for one in path.parents if one.name.lower() in _DATA]):
                 found[str(named[-1])] = False
@@ -61,7 +61,7 @@ def _entries(layer: Path) -> Iterator[tuple[PurePosixPath, int]]:
         yield from ((here / name, parent) for name in (*files, *directories))
 
 
-def _header(name: str, parent: int) -> bytes:
+def read_header(name: str, parent: int) -> bytes:
     """Return the start of a regular file. The container may put a device in its place any time."""
     with contextlib.suppress(OSError), contextlib.ExitStack() as opened:
         handle = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent)

@@ -5,6 +5,7 @@ The restored files wait in the directory of another volume, which then gets the 
     OTHER/restored  the new files, while the old ones are moved away
     OTHER/placing   the same, while they are moved in
     OTHER/_data     the old files
+    OTHER/inode     for `online_swap.py`, unless several files of SQLite have to be replaced
 """
 
 import os
@@ -13,9 +14,10 @@ from pathlib import Path
 from common.disk import atomic_files
 from common.disk.remove_tree import remove_tree
 from common.errors import Conflict
+from worker.volumes import online_swap
 from worker.volumes.directories import DATA
 
-_RESTORED, _PLACING = "restored", "placing"
+RESTORED, _PLACING, _INODE = "restored", "placing", "inode"
 
 SQLITE_HEADER = b"SQLite format 3\0"
 JOURNALS = ("-wal", "-journal")  # endings of SQLite's files that have data
@@ -50,13 +52,14 @@ def prepare_swap(other: Path, path: str) -> None:
             if unrelated.is_dir() and not unrelated.is_symlink():
                 remove_tree(unrelated)
             unrelated.unlink(missing_ok=True)
-    (other / DATA).rename(other / _RESTORED)
+        atomic_files.replace(other / _INODE, b"%d" % (other / DATA / path).lstat().st_ino)
+    (other / DATA).rename(other / RESTORED)
     (other / DATA).mkdir()
 
 
 def swap_in_restored(live: Path, other: Path, path: str) -> None:
     """Exchange the files. A second call continues after a crash. An error changes nothing."""
-    restored, placing, done = other / _RESTORED, other / _PLACING, list[tuple[Path, Path]]()
+    restored, placing, done = other / RESTORED, other / _PLACING, list[tuple[Path, Path]]()
 
     def move(source: Path, target: Path) -> None:
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -66,6 +69,9 @@ def swap_in_restored(live: Path, other: Path, path: str) -> None:
         atomic_files.sync_directory(source.parent)
 
     check_parent_dirs(live, path)
+    if (other / _INODE).exists():
+        online_swap.swap(live, restored, other / DATA, path, int((other / _INODE).read_bytes()))
+        return
     try:
         if restored.exists():
             for one in with_sqlite_journals(path) if is_sqlite(restored / path) else [path]:

@@ -270,6 +270,9 @@ def restore(
     volumes stay under other names until you remove them. A database gets the accounts and
     passwords that it has in the backup.
 
+    With --path, plain files are replaced while the services run. These stop only for a database,
+    SQLite included, a file that is open for writing, a working directory, or a mount point.
+
     The restore goes on if the connection is lost; `shoal volume wait` then follows it again.
 
     If all machines are lost, use `shoal node add --new-cluster --restore KIT` instead.

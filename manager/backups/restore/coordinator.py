@@ -39,11 +39,12 @@ from manager.queries.nodes import hostname_or_id, is_ready
 from manager.specs import local_volumes
 from manager.specs.local_volumes import VolumeScope
 from manager.specs.replication_groups import group_key
+from manager.store.node_version_checks import cluster_supports, node_supports
 from manager.store.store import Store, View
 from manager.volume_operations import change_state, move_plan, multi_node_changes
 from manager.volume_operations.change_types import Restore, staging_volume_name
 from manager.volume_operations.move_checks import constraint_warnings
-from manager.volume_operations.prepared_change import PreparedChange, Progress
+from manager.volume_operations.prepared_change import PreparedChange, Progress, StopNeeded
 from manager.volume_operations.volume_moves import VolumeMoves
 from manager.volume_rules import member_volumes, records
 from manager.volume_rules.consumers import is_always_on
@@ -269,8 +270,44 @@ class RestoreCoordinator:
             services |= {service.id: service for service in part.members}
             whole = replace(restore, is_of_one_slot=False)
             prepared = replace(prepared, change=whole, services=tuple(services.values()))
+        stop_reason = _path_stop_reason(view, prepared) if part.path else ""
+        if part.path and not stop_reason:
+            online = replace(restore, is_online=True)
+            work = partial(self._fill_online, part, online)
+            return replace(prepared, change=online, work=work, notes=tuple(notes))
         _check_no_data_is_lost(view, prepared.services)
-        return replace(prepared, notes=tuple(notes))
+        return replace(prepared, notes=tuple(notes), stop_reason=stop_reason)
+
+    async def _fill_online(
+        self, part: NodeRestorePlan, restore: Restore
+    ) -> AsyncGenerator[Progress, None]:
+        """Fetch a path while its services run. Only its files show whether they have to stop."""
+        try:
+            async with contextlib.aclosing(part.fill(restore)) as reports:
+                async for report in reports:
+                    yield report
+        except StopNeeded:
+            view = self._store.view()
+            held = change_state.suspended_services(view, restore.id)
+            _check_no_data_is_lost(view, held)
+            for user in move_plan.services_using(view, restore.volume_names[0], part.node):
+                if user not in held:
+                    raise Conflict(
+                        f"service {user.spec.name} has mounted the volume meanwhile; try again"
+                    ) from None
+            raise
+
+
+def _path_stop_reason(view: View, prepared: PreparedChange) -> str:
+    """Return why the restore of a path stops its services whatever its files are, or ""."""
+    for service in prepared.services:
+        if reason := service_kind.classify_service(service).stateful_reason:
+            return f"{service.spec.name} is stateful by {reason}"
+    if not node_supports(prepared.destination, "online_restore"):
+        return f"{hostname_or_id(prepared.destination)} has an older release"
+    if not cluster_supports(view, "online_restore"):
+        return "the cluster's upgrade is not finalized"
+    return ""
 
 
 def _hold_each_service_once(changes: Sequence[PreparedChange]) -> list[PreparedChange]:

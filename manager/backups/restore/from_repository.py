@@ -25,7 +25,7 @@ from manager.store.store import View
 from manager.volume_operations.change_types import Restore
 from manager.volume_operations.multi_node_changes import parent_change_id
 from manager.volume_operations.node_volume_client import NodeVolumeClient
-from manager.volume_operations.prepared_change import Progress
+from manager.volume_operations.prepared_change import Progress, StopNeeded
 from manager.volume_rules import consumers, member_volumes, records
 
 
@@ -243,13 +243,14 @@ async def _fill(
     total: int,
     restore: Restore,
 ) -> AsyncGenerator[Progress, None]:
-    """Have the node create the new volumes of `restore`."""
+    """Have the node create the new volumes of `restore`. Raises StopNeeded."""
     volumes = tuple(
         BackupVolume(
             name=swap.new_name,
             stack=stacks[swap.name],
             snapshot=chosen[swap.name],
             path=swap.path,
+            replaces=swap.name if restore.is_online else "",
             restore_id=parent_change_id(restore.id) if swap.name in of_members else "",
         )
         for swap in restore.swaps
@@ -271,6 +272,7 @@ async def _fill(
     try:
         while not (await asyncio.wait([task], timeout=PROGRESS_S))[0]:
             yield Progress(copied=min(newest.copied_bytes, total), total=total)
-        await task
+        if reason := (await task).stop_reason:
+            raise StopNeeded(reason)
     finally:
         await cancel_and_wait(task)

@@ -8,6 +8,7 @@ import pytest
 from lab import images
 from lab.api import wait_until
 from tests.support.backups.cheap_keys import create_cheap_repository
+from worker.volumes.single_path_restore import SQLITE_HEADER
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 CREATE = "service", "create", "--no-resolve-image", "--stop-signal=KILL", "--update-monitor=1s"
@@ -40,6 +41,7 @@ def test_a_file_and_a_stack_come_back(cluster, shoal, tmp_path):
         (top / "in").mkdir()
         for file in ("in/a b", "other"):
             (top / file).write_text("saved")
+    (web / "rows").write_bytes(SQLITE_HEADER)
     create_cheap_repository(cluster.directory / "repository", tmp_path / "kit")
     shoal("backup", "enable", cluster.directory / "repository", f"--kit={tmp_path}/kit")
     files = web / "in/a b", web / "other", db / "other"
@@ -49,10 +51,16 @@ def test_a_file_and_a_stack_come_back(cluster, shoal, tmp_path):
     shoal("backup", "cp", "shop_web:/web/in", tmp_path)
     assert (tmp_path / "in/a b").read_text() == "saved"
     assert "has no 'typo'" in shoal("backup", "cp", "shop_m2:typo", tmp_path, code=1)
+    tasks = shoal("service", "ps", "-q", "shop_web")
     shoal("backup", "restore", "--path=/web/in/a b", "shop_web")
+    assert shoal("service", "ps", "-q", "shop_web") == tasks
     assert [file.read_text() for file in files] == ["saved", "later", "later"]
     assert (web / "../../shop_m2.replaced-files/_data/in/a b").read_text() == "later"
     shoal("volume", "rm", "--node=m2", "shop_m2.replaced-files")
+    (web / "rows").unlink()
+    said = shoal("backup", "restore", "--path=/web/rows", "shop_web")
+    assert "stopping service shop_web, because rows is an SQLite database" in said
+    assert (web / "rows").read_bytes() == SQLITE_HEADER
     shoal("backup", "restore", "shop")
     assert [file.read_text() for file in files] == ["saved"] * 3
     assert shoal("service", "ls").count("1/1") == 2

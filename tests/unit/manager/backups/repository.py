@@ -41,6 +41,7 @@ class Nodes:
         self.tasks, self.commands = [], []
         self.error, self.hangs, self.writing = "", set(), 0
         self.checking = 0
+        self.stop_reason = ""  # for the restore of a path
         self._numbers = itertools.count(1)
         self.plans = BackupPlans(
             store=self.store, asks=self, ids=IdGenerator(random.Random(3)), own_id=leader
@@ -108,6 +109,7 @@ class Nodes:
             return BackupResult(needed_bytes=sum(one.snapshot.size for one in task.volumes))
         elif task.action == actions.RESTORE:
             disk |= {volume.name: self.contents[volume.snapshot.id] for volume in task.volumes}
+            return BackupResult(stop_reason=self.stop_reason if task.volumes[0].replaces else "")
         elif task.action == actions.FORGET:
             self.snapshots = [one for one in self.snapshots if one.id not in task.snapshot_ids]
         found = self.snapshots if task.action == actions.LIST else new

@@ -1,12 +1,13 @@
 """Replaces a path of a volume, with an error or a crash at each rename."""
 
+import errno
 import itertools
 from pathlib import Path
 
 import pytest
 
 from common.errors import Conflict
-from worker.volumes import single_path_restore
+from worker.volumes import online_swap, single_path_restore
 
 DB = "SQLite format 3\0"
 # The path, the live files, the restored ones, the result, and what is kept
@@ -68,3 +69,47 @@ def test_a_link_does_not_lead_out_of_the_volume(tmp_path):
     with pytest.raises(Conflict, match="a is no directory"):
         single_path_restore.swap_in_restored(tmp_path / "live", tmp_path / "other", "a/f")
     assert read(tmp_path / "host") == {"f": "host"}
+
+
+@pytest.fixture
+def sides(tmp_path):
+    write(tmp_path / "live", {"a/f": "2"})
+    write(tmp_path / "other/_data", {"a/f": "1"})
+    single_path_restore.prepare_swap(tmp_path / "other", "a/f")
+    return tmp_path / "live", tmp_path / "other"
+
+
+def test_a_plain_file_is_never_missing(sides, monkeypatch):
+    seen, rename = [], Path.rename
+
+    def watch(source, target):
+        rename(source, target)
+        seen.append(read(sides[0]))
+
+    monkeypatch.setattr(Path, "rename", watch)
+    single_path_restore.swap_in_restored(*sides, "a/f")
+    assert seen == [{"a/f": "1"}]
+
+
+@pytest.mark.parametrize("was_killed", [True, False])
+def test_the_swap_ends_after_a_kill_and_without_an_exchange(sides, monkeypatch, was_killed):
+    def refuse(*paths):
+        raise OSError(errno.EINVAL, "not on this file system")
+
+    live, other = sides
+    if was_killed:
+        online_swap.exchange_paths(live / "a/f", other / "restored/a/f")
+    monkeypatch.setattr(online_swap, "exchange_paths", refuse)
+    single_path_restore.swap_in_restored(live, other, "a/f")
+    assert (read(live), read(other / "_data")) == ({"a/f": "1"}, {"a/f": "2"})
+
+
+def test_a_parent_that_becomes_a_link_after_the_check_is_not_followed(sides, tmp_path, monkeypatch):
+    def relink(live, path):
+        (live / "a").rename(tmp_path / "host")
+        (live / "a").symlink_to(tmp_path / "host")
+
+    monkeypatch.setattr(single_path_restore, "check_parent_dirs", relink)
+    with pytest.raises(NotADirectoryError):
+        single_path_restore.swap_in_restored(*sides, "a/f")
+    assert read(tmp_path / "host") == {"f": "2"}
