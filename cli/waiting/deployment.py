@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import datetime as dt
-import itertools
 import re
 import secrets
 import signal
@@ -30,8 +29,9 @@ from cli.client.retry import NOTICE_S
 from cli.output import format as fmt
 from cli.output.fit_table import strip_internal_registry
 from cli.output.sanitize_terminal import print_wrapped
+from cli.waiting.failure_logs import log_excerpts
 from cli.waiting.manager_retry import INTERRUPTIONS, ask_leader, follow_leader
-from cli.waiting.service_progress import explain_interruption, read_reports, task_log_excerpt
+from cli.waiting.service_progress import explain_interruption, read_reports
 from cli.waiting.stack_progress import (
     DeployTimeout,
     ProgressDisplay,
@@ -51,10 +51,10 @@ if TYPE_CHECKING:
         DeploymentHistory,
         DeploymentStarted,
         StackObjectChange,
+        Task,
     )
 
 _ROUTES_NOTE_S = 3.0  # routes usually answer at once, so a shorter wait needs no line
-_LOGS_MAX = 3  # services whose logs are printed if only a route has failed
 _SIGNS = {"create": "+", "update": "~", "remove": "-"}
 _DIGEST = re.compile(r"@sha256:[0-9a-f]+")
 
@@ -341,10 +341,9 @@ def deployment_error(
         CliError, OSError, MalformedResponse
     ):  # the task may be deleted by now
         if id := deployment["FailedTask"]:
-            lines += task_log_excerpt(client, client.get(f"/tasks/{id}"))
+            lines += log_excerpts(client, [client.get(f"/tasks/{id}")])
         elif verb == "failed" and all(one["IsReady"] for one in deployment["Services"]):
-            for excerpt in itertools.islice(_route_logs(client, stack, deployment), _LOGS_MAX):
-                lines += excerpt
+            lines += log_excerpts(client, _route_suspects(client, stack, deployment))
     if deployment["State"] == "failed" and not deployment["RolledBackBy"]:
         lines += describe_service_states(deployment)
         is_back = is_automatic or _has_rolled_itself_back(deployment)
@@ -354,8 +353,8 @@ def deployment_error(
     return ServicesNotReady("\n".join(map(fmt.replace_control_chars, lines)), VerdictState.FAILED)
 
 
-def _route_logs(client: Client, stack: str, deployment: Deployment) -> Iterator[list[str]]:
-    """Yield the end of a task's log for each changed service, and then for other routed ones.
+def _route_suspects(client: Client, stack: str, deployment: Deployment) -> Iterator[Task]:
+    """Yield the newest task of each changed service, and then those of other routed ones.
 
     The errors of php-fpm, for example, are often in the log of the nginx in front of it.
     """
@@ -368,8 +367,8 @@ def _route_logs(client: Client, stack: str, deployment: Deployment) -> Iterator[
         tasks = client.get("/tasks", filters={"service": [name]})
         own = (task for task in tasks if at(task["CreatedAt"]) < end and "JobIteration" not in task)
         task = max(own, key=lambda task: at(task["CreatedAt"]), default=None)
-        if task and (excerpt := task_log_excerpt(client, task)):
-            yield excerpt
+        if task is not None:
+            yield task
 
 
 def _has_rolled_itself_back(deployment: Deployment) -> bool:

@@ -18,18 +18,16 @@ from cli.client.errors import (
     ServicesNotReady,
 )
 from cli.output import format as fmt
-from cli.output.read_only_advice import read_only_remedy
-from cli.output.service_logs import tail_task_log
+from cli.waiting.failure_logs import log_excerpts
 from cli.waiting.manager_retry import INTERRUPTIONS, follow_leader
 from cli.waiting.status_line import StatusLine
 from common.readiness_verdict import VerdictState
 from common.reason_codes import Reason
 
 if TYPE_CHECKING:
-    from cli.client.api_types import Task, VerdictReport
+    from cli.client.api_types import VerdictReport
     from cli.client.connection import Response
 
-LOG_LINES = 40  # number of log lines in the error about a failed task
 HINT = "Ctrl-C stops waiting and leaves the {} in place."
 
 
@@ -94,7 +92,7 @@ def raise_unless_ready(client: Client, report: VerdictReport) -> None:
         CliError, OSError, MalformedResponse
     ):  # the task may be deleted by now
         if id := report.get("FailedTask"):
-            lines += task_log_excerpt(client, client.get(f"/tasks/{id}"))
+            lines += log_excerpts(client, [client.get(f"/tasks/{id}")])
     lines.append("For what to do, run: shoal why")
     raise ServicesNotReady("\n".join(lines), VerdictState(report["Verdict"]))
 
@@ -122,16 +120,3 @@ def explain_interruption(what: str, command: str = "shoal why") -> Iterator[None
             f"{error}\nThe cluster has accepted the change, but its result is not known; to see "
             f"it, run: {command}"
         ) from error
-
-
-def task_log_excerpt(client: Client, task: Task) -> list[str]:
-    """Return the end of a failed task's log under a heading, or [] if it has none."""
-    if not (
-        log := task["Status"].get("ContainerStatus") and tail_task_log(client, task, LOG_LINES)
-    ):
-        return []
-    name = fmt.replace_control_chars(task.get("Name") or task["ID"])
-    lines = [f"Last log lines of task {name}:", *(f"  {line}" for line in log)]
-    if remedy := read_only_remedy(task, log):
-        lines.append(f"Note: {fmt.replace_control_chars(remedy)}")
-    return lines

@@ -273,7 +273,7 @@ def test_a_timeout_prints_the_progress_that_was_held_back(deploy):
 
 
 def test_a_failed_route_shows_the_log_of_the_release_and_not_of_its_rollback(deploy, monkeypatch):
-    monkeypatch.setattr("cli.waiting.service_progress.tail_task_log", lambda *_: ["Fatal"])
+    monkeypatch.setattr("cli.waiting.failure_logs.tail_task_log", lambda *_: ["Fatal"])
     status = {"ContainerStatus": {"ContainerID": "c"}}
     tasks = [
         {"ID": id, "CreatedAt": f"2026-01-01T00:00:{second}Z", "Status": status}

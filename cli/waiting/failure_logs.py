@@ -1,0 +1,87 @@
+"""Chooses the log lines for the error of a failed release, so that it fits on one screen."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from cli.client.client import Client
+from cli.output import format as fmt
+from cli.output.read_only_advice import read_only_remedy
+from cli.output.service_logs import tail_task_log
+
+if TYPE_CHECKING:
+    from cli.client.api_types import Task
+
+_LINES_READ = 100
+_ROWS = 12  # for all logs together
+_COLUMNS = 100
+_LOGS_MAX = 2  # an application, and the web server in front of it
+_ERROR = re.compile(
+    r"(?:error|exception)\b(?![./-]\w)|\b(?:fatal|panic|panicked|emerg|crit|critical)\b",
+    re.IGNORECASE,
+)
+
+
+def log_excerpts(client: Client, suspects: Iterable[Task]) -> list[str]:
+    """Return lines from the logs of those `suspects` that show errors, or else from the first."""
+    logs = []
+    failing = []
+    for task in suspects:
+        if not task["Status"].get("ContainerStatus"):
+            continue
+        if log := tail_task_log(client, task, _LINES_READ):
+            logs.append((task, log))
+        if _error_lines(log):
+            failing.append((task, log))
+        if len(failing) == _LOGS_MAX:
+            break
+    shown = failing or logs[:1]
+    return [line for task, log in shown for line in _excerpt(task, log, _ROWS // len(shown))]
+
+
+def _excerpt(task: Task, log: list[str], rows: int) -> list[str]:
+    name = fmt.replace_control_chars(task.get("Name") or task["ID"])
+    chosen = shorten_log(log, rows)
+    lines = [f"Last log lines of task {name}:", *(f"  {line}" for line in chosen)]
+    if chosen != log:
+        service = name.rsplit(".", 2)[0]
+        lines.append(f"For the whole log, run: shoal service logs {service}")
+    if remedy := read_only_remedy(task, log):
+        lines.append(f"Note: {fmt.replace_control_chars(remedy)}")
+    return lines
+
+
+def shorten_log(log: Sequence[str], rows: int) -> list[str]:
+    """Return the lines around the last error that fill `rows` of a screen, with … for each gap.
+
+    The first error stays, too, because a supervisor often adds errors of its own to the real one.
+    """
+    last = len(log) - 1
+    errors = _error_lines(log) or [last]
+    center = errors[-1]
+    chosen = {center, last}
+    if _without_numbers(log[errors[0]]) != _without_numbers(log[center]):
+        chosen.add(errors[0])
+    # What follows an error is often the log of other requests, so it gets less room.
+    for index in sorted(range(len(log)), key=lambda at: max(center - at, 3 * (at - center))):
+        if sum(len(log[at]) // _COLUMNS + 1 for at in chosen | {index}) > rows:
+            break
+        chosen.add(index)
+    lines = []
+    for index in sorted(chosen):
+        if index > 0 and index - 1 not in chosen:
+            lines.append("…")
+        lines.append(log[index])
+    return lines
+
+
+def _error_lines(log: Sequence[str]) -> list[int]:
+    """Return the places of errors. Indented lines count last, as most are frames of a stack."""
+    places = [at for at, line in enumerate(log) if _ERROR.search(line)]
+    return [at for at in places if not log[at].startswith((" ", "\t"))] or places
+
+
+def _without_numbers(line: str) -> str:
+    return re.sub(r"\d+", "", line)
