@@ -29,6 +29,7 @@ from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.failure_advice import delete_files_remedies, raised_limit, stop_first_remedy
 from manager.diagnosis.node_problems import full_disk_warnings
 from manager.history.shortage_texts import MIB, format_memory, grower_text, headline, victim_text
+from manager.history.shortages import is_exhausted
 from manager.orchestrator.tight_updates import KILLED_BESIDE, running_predecessor
 from manager.queries.nodes import hostname_or_id
 from manager.queries.visibility import stack_of_service
@@ -248,7 +249,7 @@ def _low_memory_problem(
     if largest:
         reasons.append(f"the largest services there: {format_names(largest)}")
     return Problem(
-        severity="error",
+        severity="error" if is_exhausted(resources) else "warning",
         kind="node",
         id=node.id,
         name=hostname_or_id(node),

@@ -22,8 +22,9 @@ from manager.store.store import Store, Tx, View
 
 log = logging.getLogger(__name__)
 
-# Memory is low if less than this share of it, and less than so many bytes, is left for tasks.
+# Memory is exhausted if less than this share of it, and less than so many bytes, is left for tasks.
 _LOW_SHARE, _LOW_BYTES = 0.03, 256 << 20
+_SMALL_TASK = 64 << 20  # on a small machine, that share is less than one more process needs
 _TEXT_MAX = 200
 
 
@@ -85,6 +86,13 @@ class ShortageRecorder:
 
 
 def _is_low(report: ResourceReport) -> bool:
+    return is_exhausted(report) or report.memory_available < min(
+        _SMALL_TASK, report.memory_total // 10
+    )
+
+
+def is_exhausted(report: ResourceReport) -> bool:
+    """Whether the node has so little memory left that this is an error."""
     return report.memory_available < min(_LOW_SHARE * report.memory_total, _LOW_BYTES)
 
 

@@ -432,6 +432,15 @@ async def test_hardly_any_memory_is_a_problem_after_a_minute_without_a_break(sho
     assert texts == [[], [], [], [], ["has hardly any memory left"], []]
 
 
+@pytest.mark.parametrize(("free_mib", "severities"), [(20, ["error"]), (41, ["warning"]), (70, [])])
+async def test_a_small_machine_without_room_for_a_task_is_named(shop, free_mib, severities):
+    recorder = ShortageRecorder(shop.store, LoopClock())
+    recorder.on_resources("m1", left(free_mib))
+    await shop.wait(61)
+    problems = run_checks(snapshot(shop, left(free_mib), recorder.pressure["m1"]))
+    assert [problem.severity for problem in problems] == severities
+
+
 @pytest.mark.parametrize(
     ("free_mib", "limit", "forecast"),
     [
