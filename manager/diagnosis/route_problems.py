@@ -3,6 +3,7 @@
 Tasks that do not run are reported with their service, and so are those of the proxy.
 """
 
+import datetime as dt
 from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
@@ -26,8 +27,9 @@ from manager.routes.monitor import FAILURES_MIN
 from manager.routes.probes import ProbeReadings, R
 from manager.routes.readings import RouteReadings
 from manager.routes.status import RouteStatus, proxy_nodes
-from manager.routes.traffic_history import SLOWER, SLOWER_S
+from manager.routes.traffic_history import SLOWER, SLOWER_S, TrafficHistory, TrafficSample
 from manager.store.view import View
+from manager.verdicts import outside_causes
 
 SILENT_S = 0.8 * QUICK_S  # so that `shoal why` sees it before it answers
 _RESULT_S = 3 * PAUSE_S  # older results say nothing
@@ -113,7 +115,7 @@ def traffic_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
             route.name: found
             for route in service_routes(service)
             if starts and route.check != routes.CHECK_OFF
-            if (found := traffic.persistent_errors(route.name, min(starts), snapshot.now))
+            if (found := _own_errors(snapshot, traffic, service, route.name, min(starts)))
         }
         if failing:
             yield Problem.for_service(
@@ -130,6 +132,22 @@ def traffic_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
                 + "see which requests fail: "
                 + command("service", "logs", proxy_network.PROXY),
             )
+
+
+def _own_errors(
+    snapshot: ClusterSnapshot,
+    traffic: TrafficHistory,
+    service: Service,
+    route: str,
+    since: dt.datetime,
+) -> TrafficSample | None:
+    """Return the lasting errors of a route, without those of a node's outage that is over."""
+    now = snapshot.now
+    if traffic.persistent_errors(route, since, now) is None:  # the search reads all incidents
+        return None
+    troubles = outside_causes.lost_neighbors(snapshot.view, service, since, now)
+    returns = (trouble.end - outside_causes.AFTERMATH for trouble in troubles)
+    return traffic.persistent_errors(route, max([since, *(at for at in returns if at < now)]), now)
 
 
 def slowness_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:

@@ -40,14 +40,46 @@ def find(view: View, release: Deployment, service: Service, now: dt.datetime) ->
     troubles = [Trouble(each.start, (each.end or now) + AFTERMATH) for each in incidents]
     of_unchanged = (task for task in tasks if task.service_id in unchanged)
     troubles += filter(None, (_unhealthy_time(task, release, now) for task in of_unchanged))
+    return troubles + lost_neighbors(view, service, release.created_at, now)
+
+
+def lost_neighbors(
+    view: View, service: Service, since: dt.datetime, now: dt.datetime
+) -> list[Trouble]:
+    """Return when the outage of a node has left a service that `service` may call without a task.
+
+    Few files declare each call, and not each database is recognized as one.
+    """
+    troubles = []
+    for gap in view.all(Incident):
+        other = view.get(Service, gap.subject) if gap.kind is IncidentKind.NO_TASK else None
+        if other is None or other.id == service.id or not _are_neighbors(service, other):
+            continue
+        for outage in _outages_of_nodes(view, view.find(Task, service_id=other.id), since):
+            if explains(outage, gap.start):
+                start = max(min(outage.start, gap.start), gap.start - AFTERMATH)
+                troubles.append(Trouble(start, (gap.end or now) + AFTERMATH))
     return troubles
+
+
+def _are_neighbors(service: Service, other: Service) -> bool:
+    stack = service.spec.labels.get(STACK)
+    if stack and stack == other.spec.labels.get(STACK):
+        return True
+    networks = {attachment.target for attachment in service.spec.task_template.networks}
+    return any(attachment.target in networks for attachment in other.spec.task_template.networks)
+
+
+def needed_by(view: View, service: Service) -> set[str]:
+    """Return the ids of the services that `service` is known to need."""
+    stack = service.spec.labels.get(STACK)
+    needed = _needed_services(view, stack, service) if stack else _dependencies(view, service)
+    return needed - {service.id}
 
 
 def outages_of_needed(view: View, service: Service) -> list[Incident]:
     """Return the times in which a service that `service` needs had no task."""
-    stack = service.spec.labels.get(STACK)
-    needed = _needed_services(view, stack, service) if stack else _dependencies(view, service)
-    incidents = (one for id in needed - {service.id} for one in view.find(Incident, subject=id))
+    incidents = (one for id in needed_by(view, service) for one in view.find(Incident, subject=id))
     return [incident for incident in incidents if incident.kind is IncidentKind.NO_TASK]
 
 
