@@ -135,6 +135,9 @@ class Problem(_Report):
     WaitsFor: NotRequired[list[str]]
     TaskErrors: NotRequired[list[str]]
     ReasonCode: NotRequired[str]
+    CausedBy: NotRequired[str]  # from release 0.8.0 on
+    Summary: NotRequired["Problem"]  # the same
+    Effects: NotRequired[list[str]]  # the same
     Also: NotRequired[str]  # added by `why`: other objects with the same problem
 
 

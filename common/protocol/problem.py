@@ -29,6 +29,11 @@ class Problem(Model, frozen=True, kw_only=True):
     nodes: tuple[str, ...] = ()  # ids of the nodes that have a part in it, besides `id`
     task_errors: tuple[str, ...] = ()  # the errors of tasks that `reasons` quote
     reason_code: str = ""  # only where a decision depends on it
+    caused_by: str = ""  # the id of the node whose absence, or whose newer files, it is about
+    volumes: tuple[str, ...] = ()  # those on that node
+    # People get this in place of all problems with the same `caused_by`. One of them has it.
+    summary: "Problem | None" = None
+    effects: tuple[str, ...] = ()  # only in a summary; unlike reasons, they quote no log
 
     def __post_init__(self) -> None:
         if not self.remedy_parts:

@@ -44,6 +44,12 @@ function set(change: Partial<Cluster>): void {
 /** Show `warnings` above any view. The dialog that removes an object disappears with it. */
 export const showWarnings = (warnings: readonly string[]): void => set({ warnings });
 
+/** Return the problems with the leader's summary in place of those that have one cause. */
+export function summarized(problems: readonly Problem[]): Problem[] {
+  const causes = new Set(problems.filter((problem) => problem.Summary).map((problem) => problem.CausedBy));
+  return problems.flatMap((problem) => problem.Summary ?? (causes.has(problem.CausedBy) ? [] : problem));
+}
+
 /** Return the state of the cluster after `changes`. */
 export function applyChanges(before: Cluster, changes: Changes): Cluster {
   const services = new Map(changes.Complete ? [] : before.services);

@@ -4,7 +4,7 @@ import { Component, render } from "preact";
 import type { ComponentChildren, ComponentType, JSX } from "preact";
 import { useEffect, useLayoutEffect, useState } from "preact/hooks";
 import "./style.css";
-import { followCluster, showWarnings, useCluster } from "./cluster";
+import { followCluster, showWarnings, summarized, useCluster } from "./cluster";
 import { currentToken, signIn } from "./daemon/session";
 import type { Role } from "./daemon/types";
 import { Empty, ErrorText } from "./parts/basics";
@@ -77,7 +77,8 @@ class Guarded extends Component<{ children: ComponentChildren }, { error: string
 
 function Page(): JSX.Element {
   const [name = "overview", object, rest] = usePlace();
-  const { lost, refused, warnings, caller, isLoaded, problems, connection } = useCluster();
+  const { lost, refused, warnings, caller, isLoaded, problems: entries, connection } = useCluster();
+  const problems = summarized(entries);
   const severity = problems.some((problem) => problem.Severity === "error") ? "" : "mild";
   const rights = rightsOf(caller);
   const isOpen = ({ role }: View): boolean => role === undefined || rights.may(role);

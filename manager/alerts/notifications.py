@@ -5,6 +5,7 @@ import zlib
 from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from common.model.alert import NotifiedError
 from common.model.remedy import Remedy, split_alternatives
@@ -70,6 +71,10 @@ class ErrorTracker:
 
     def record_problems(self, problems: Iterable[Problem], now: float) -> None:
         self._present = {_key(one): one for one in problems if _is_urgent(one)}
+        summaries = {one.caused_by: one.summary for one in self._present.values() if one.summary}
+        for key, problem in self._present.items():
+            if summary := summaries.get(problem.caused_by):  # any of them may be the next news
+                self._present[key] = replace(problem, summary=summary)
         for key in {*self._present, *map(_subject, self._present)}:
             if (seen := self._seen.get(key)) is None:
                 self._seen[key] = _TrackedError(now)
@@ -111,6 +116,13 @@ class ErrorTracker:
             if key not in heard
             and self._has_lasted(key if _subject(key) in known else _subject(key))
         }
+        # A summary also tells of the errors that have begun a little later.
+        causes = {problem.caused_by for problem in new.values() if problem.summary}
+        new |= {
+            key: problem
+            for key, problem in self._present.items()
+            if problem.caused_by in causes and key not in heard
+        }
         new |= {key: one for key, one in (missed or {}).items() if key not in new}
         keys = (*told, *new)
         # Lines have no kind, and a service often has the name of its volume.
@@ -123,13 +135,17 @@ class ErrorTracker:
             for key in keys
             if key in self._seen or (_subject(key) in self._seen and _subject(key) not in current)
         )
-        lines = [line for problem in new.values() for line in _lines(problem)]
+        shown: dict[str | NotifiedError, Problem] = {}
+        for key, problem in new.items():
+            shown.setdefault(problem.caused_by if problem.summary else key, problem)
+        lines = [line for problem in shown.values() for line in _lines(problem.summary or problem)]
         lines += [f"ended: {name} has had no error for {QUIET_S / 60:g} minutes" for name in ended]
         return Notification(tuple(lines), tuple(kept), new)
 
 
 def _lines(problem: Problem) -> list[str]:
     lines = [f"{problem.severity} {problem.name}: {problem.text}"]
+    lines += (f"  {effect}" for effect in problem.effects)
     if problem.reason_code == Reason.BAD_RELEASE:
         lines.append(f"  {problem.remedy}")
     ways = split_alternatives(Remedy(problem.remedy_parts))

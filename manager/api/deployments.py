@@ -358,7 +358,7 @@ class Deployments:
             view = self._store.visible_view(wanted)
             services = [one for s in deployment.steps for one in view.find(Service, name=s.name)]
             warn = service_warnings.for_deployment(spec)
-            found = (text for service in services for text in warn(view, service))
+            found = dict.fromkeys(text for service in services for text in warn(view, service))
             texts = [*found, *replica_counts.warnings(contents.unpack(deployment))]
             texts += protection_warnings.warnings(before, view, services)
             texts += volume_renewal.warnings(before, request, services, deployment.rollback_to)

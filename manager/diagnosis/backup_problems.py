@@ -8,7 +8,7 @@ from common.disk.reserve import reserve_of
 from common.disk.usage_breakdown import format_size
 from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus, backup_version
 from common.model.base import ZERO_TIME
-from common.model.node import Node
+from common.model.node import Node, NodeState
 from common.model.remedy import OR, command
 from common.model.service import Service
 from common.protocol.problem import Problem
@@ -52,13 +52,14 @@ def backup_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         for group in coverage.group_by_writers(found)
         for target in group
     }
+    homes = {target.name: view.get(Node, target.record.home) for target in found}
     for name, created_at in since.items():
         status = view.get(BackupStatus, name) or BackupStatus(id=name)
         due = schedule.backup_due_at(plan, status, created_at)
         if every := intervals.get(name):
             by_label = schedule.backup_due_at(plan, status, created_at, every)
             due = min(due, max(by_label, changed_at[name]))
-        yield from _problems(plan, status, due, now, every)
+        yield from _problems(plan, status, due, now, every, homes.get(name))
     for target in found:
         yield from _room_problems(snapshot, target)
 
@@ -106,6 +107,13 @@ def backups_needed_by(view: View, service: Service) -> set[str]:
     return own | {REPOSITORY, CLUSTER} if own else own
 
 
+def _was_down(node: Node, at: dt.datetime | None) -> bool:
+    since = node.status.down_since
+    if node.status.state is not NodeState.DOWN or since is None or at is None:
+        return False
+    return since <= at
+
+
 def _patience(plan: BackupPlan, due: dt.datetime, every: dt.timedelta | None) -> dt.timedelta:
     return min(schedule.interval(plan, due, every) + _START_DELAY, schedule.LATE)
 
@@ -116,6 +124,7 @@ def _problems(
     due: dt.datetime,
     now: dt.datetime,
     every: dt.timedelta | None,
+    home: Node | None,
 ) -> Iterator[Problem]:
     problem = partial(Problem, kind="backup", id=status.id, name=status.id)
     names = () if status.id == REPOSITORY else (status.id,)
@@ -135,6 +144,7 @@ def _problems(
             text="the backup has failed",
             since=min(due, status.failed_at or due),
             reasons=(status.error, last),
+            caused_by=home.id if home and _was_down(home, status.failed_at) else "",
             remedy="correct that, and run: " + run,
         )
     elif status.id != REPOSITORY and now > due and now - due > _patience(plan, due, every):

@@ -39,6 +39,7 @@ from manager.diagnosis.route_problems import (
     traffic_problems,
 )
 from manager.diagnosis.service_problems import service_problems, with_task_errors
+from manager.diagnosis.shared_causes import with_summaries
 from manager.diagnosis.shortage_problems import (
     is_shortage_of,
     put_shortages_first,
@@ -90,6 +91,12 @@ def run_checks(
 
     `cached` has the results of checks that the caller keeps up to date, with their task errors.
     """
+    return _for_caller(with_summaries(snapshot.view, _find_problems(snapshot, cached)))
+
+
+def _find_problems(
+    snapshot: ClusterSnapshot, cached: Mapping[Check, Iterable[Problem]] | None = None
+) -> list[Problem]:
     view = snapshot.view
     found: list[Problem] = []
     explained: set[str] = set()
@@ -107,10 +114,13 @@ def run_checks(
         )
         found += problems
     found.sort(key=lambda problem: problem.severity)
-    found = _put_absent_homes_first(put_shortages_first(view, found, snapshot.now))
+    return _put_absent_homes_first(put_shortages_first(view, found, snapshot.now))
+
+
+def _for_caller(problems: list[Problem]) -> list[Problem]:
     if caller := non_admin_caller():
-        return [role_advice.for_caller(problem, caller) for problem in found]
-    return found
+        return [role_advice.for_caller(problem, caller) for problem in problems]
+    return problems
 
 
 def _put_absent_homes_first(problems: list[Problem]) -> list[Problem]:
@@ -164,18 +174,20 @@ def _run_checks_for(
     ids = subject.ids
     found = [
         problem
-        for problem in run_checks(snapshot)
+        for problem in _find_problems(snapshot)
         if not ids.isdisjoint(_ids(problem))
         or any(_affects(snapshot, problem, service, backups) for service in subject.services)
         or (proxy is not None and problem.id == proxy.id and problem.severity == "error")
     ]
     if subject.stack:  # deployments fail because of their services
         found.sort(key=lambda problem: (problem.severity, problem.kind == "stack"))
-    return found
+    if subject.stack or subject.node_id:  # a summary refers to single services for the details
+        found = with_summaries(view, found)
+    return _for_caller(found)
 
 
 def _ids(problem: Problem) -> tuple[str, ...]:
-    return problem.id, *problem.nodes
+    return problem.id, *problem.nodes, *filter(None, [problem.caused_by])
 
 
 def _affects(

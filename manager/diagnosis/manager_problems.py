@@ -79,6 +79,7 @@ def manager_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     if silent:
         reasons.append(f"no contact with {', '.join(silent)}")
         ways.append(f"start {format_names(silent)}")
+    down = {node.id for node in nodes if node.status.state is NodeState.DOWN}
     counts = Counter(names.values())  # a machine that has joined again has two entries
     typed = [name if counts[name] < 2 else id for id, name in zip(lost_ids, lost, strict=True)]
     yield _problem(
@@ -86,6 +87,7 @@ def manager_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         text=f"{len(voters) - len(lost)} of {len(voters)} managers can be reached{effect}",
         reasons=tuple(reasons),
         nodes=tuple(lost_ids),
+        caused_by=lost_ids[0] if len(lost_ids) == 1 and lost_ids[0] in down else "",
         remedy=", and ".join(ways)
         + OR
         + "promote other nodes in their place, after: "

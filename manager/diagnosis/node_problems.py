@@ -70,7 +70,7 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
         )
         return
     if node.status.state is NodeState.DOWN:
-        yield _down_problem(view, node, install, [*full, *others])
+        yield _down_problem(view, node, install)
         return
     if full:
         ways = delete_files_remedies(view, view.find(Task, node_id=node.id))
@@ -109,7 +109,7 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
         )
 
 
-def _down_problem(view: View, node: Node, install: Words, warnings: list[str]) -> Problem:
+def _down_problem(view: View, node: Node, install: Words) -> Problem:
     name = hostname_or_id(node)
     problem = partial(Problem, kind="node", id=node.id, name=name)
     if not (node.description.hostname or node.status.addr):
@@ -119,7 +119,7 @@ def _down_problem(view: View, node: Node, install: Words, warnings: list[str]) -
             since=node.status.down_since or node.updated_at,
             remedy="if its join was interrupted, remove this entry: " + _removal(view, node),
         )
-    kept = format_names(_only_files(view, node), REASONS_MAX)
+    kept = format_names(only_files(view, node), REASONS_MAX)
     volumes = f"it has the only files of {kept}" if kept else ""
     newer = newer_copies.on_node(view, node.id)
     again = replacement_node(view, node.id, name)
@@ -141,15 +141,27 @@ def _down_problem(view: View, node: Node, install: Words, warnings: list[str]) -
     return problem(
         severity="error",
         text="is down",
+        caused_by=node.id,
         since=node.status.down_since or node.updated_at,
         reasons=(
             *filter(None, (node.status.message, volumes)),
             *(newer_copies.describe(*pair) for pair in [*newer.items()][:REASONS_MAX]),
-            *(f"its last warning: {one}" for one in warnings[:REASONS_MAX]),
+            *_last_warnings(node),
         ),
         tried="its tasks move to other nodes, as soon as their services allow that",
         remedy=start + ". If it is permanently gone: " + _if_gone(view, node),
     )
+
+
+def silence_reasons(node: Node) -> tuple[str, ...]:
+    """Return what is known about why `node` is down."""
+    return tuple(filter(None, (node.status.message, *_last_warnings(node))))
+
+
+def _last_warnings(node: Node) -> list[str]:
+    full = full_disk_warnings(node)
+    warnings = sorted(node.description.warnings, key=lambda warning: warning not in full)
+    return [f"its last warning: {warning}" for warning in warnings[:REASONS_MAX]]
 
 
 def has_taken_port_of(view: View, problem: Problem, service: Service) -> bool:
@@ -169,13 +181,13 @@ def _is_dropped_manager(view: View, node: Node) -> bool:
     )
 
 
-def _only_files(view: View, node: Node) -> list[str]:
+def only_files(view: View, node: Node) -> list[str]:
     volumes = homes.volumes_only_on(view, node)
     return [volume for volume in volumes if not spare_volumes.is_spare(view, volume)]
 
 
 def _if_gone(view: View, node: Node) -> Words:
-    if _only_files(view, node):
+    if only_files(view, node):
         return _KEEP
     if homes.volumes_only_on(view, node):
         recover = command("node", "recover", unique_name_or_id(view, node.id))

@@ -40,7 +40,8 @@ def for_caller(problem: Problem, caller: Caller) -> Problem:
             has_asked = True
             parts.append(replace(_ASK, is_guess=part.is_guess))
         parts.append(part)
-    return replace(problem, remedy=Remedy(tuple(parts)), remedy_parts=())
+    summary = for_caller(problem.summary, caller) if problem.summary else None
+    return replace(problem, remedy=Remedy(tuple(parts)), remedy_parts=(), summary=summary)
 
 
 def _is_refused(command: tuple[str, ...], role: AccessRole) -> bool:

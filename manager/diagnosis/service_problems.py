@@ -39,9 +39,10 @@ from manager.orchestrator.restart import may_restart
 from manager.queries import ephemeral_data, group_majority
 from manager.queries.group_majority import GroupState, Presence
 from manager.queries.nodes import hostname_or_id, placement_blocker, unique_name_or_id
-from manager.specs import extensions
+from manager.specs import constraint, extensions
 from manager.specs.local_volumes import effective_template, has_local_data
 from manager.specs.long_running_services import must_keep_running
+from manager.specs.outdated_tasks import constraints
 from manager.specs.replication_groups import Member
 from manager.store.view import View
 from manager.verdicts import progress
@@ -246,6 +247,8 @@ def _as_lost_member(state: GroupState | None, problem: Problem) -> Problem:
         severity="warning",
         reasons=(reason, *problem.reasons),
         reason_code=Reason.MEMBER_LOST.value,
+        caused_by="",  # a summary would list the service as waiting, although it works
+        volumes=(),
     )
 
 
@@ -289,6 +292,7 @@ def _missing_tasks_problem(
     since = outage_timing.outage_start(survey.view, service, tasks, failures)
     text = f"{status.running_tasks} of {format_count(status.desired_tasks, 'task')} running"
     found = explain_missing_tasks(survey, service, tasks).to_problem(service, text, since)
+    found = _with_awaited(survey.view, found, tasks)
     count = sum(one.count for one in failures)
     if not count or (
         since is not None and all(one.at < since - MAX_CLOCK_SKEW for one in failures)
@@ -296,6 +300,24 @@ def _missing_tasks_problem(
         return found  # earlier failures have nothing to do with this problem
     tried = f"{format_count(count, 'failure')} in the last hour{_after_failures(service, tasks)}"
     return replace(found, tried=tried)
+
+
+def _with_awaited(view: View, problem: Problem, tasks: Sequence[Task]) -> Problem:
+    """Note it if the tasks wait for other services, or for the only node that they may use."""
+    waiting = list(filter(is_waiting_to_run, tasks))
+    if not waiting:
+        return problem
+    if all(task.status.reason is Reason.DEPENDENCY for task in waiting):
+        return replace(problem, reason_code=Reason.DEPENDENCY.value)
+    # Few nodes are down, so most clusters need no search among all nodes.
+    rules = constraints(waiting[-1].spec)
+    earlier = filter(None, (view.get(Node, task.node_id) for task in tasks))
+    if not rules or not any(map(node_is_down, earlier)):
+        return problem
+    fitting = [node for node in view.all(Node) if constraint.are_satisfied(rules, node)]
+    if len(fitting) == 1 and node_is_down(fitting[0]):
+        return replace(problem, caused_by=fitting[0].id, reason_code=Reason.NODE_DOWN.value)
+    return problem
 
 
 def _after_failures(service: Service, tasks: Iterable[Task]) -> str:

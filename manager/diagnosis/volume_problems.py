@@ -93,7 +93,12 @@ def check_waiting_task(view: View, service: Service, task: Task) -> Problem | No
         return _taken_by_replica(view, service, task, known[0])
     if known:
         problem = Problem.for_service(service, text, _reach_home(view, service, known))
-        return replace(problem, reason_code=Reason.VOLUME_HOME.value)
+        return replace(
+            problem,
+            reason_code=Reason.VOLUME_HOME.value,
+            caused_by=known[0].node_id,
+            volumes=tuple(location.volume for location in known),
+        )
     return _pinned_by_constraints(view, service, task)
 
 
@@ -319,9 +324,12 @@ def _pinned_by_constraints(view: View, service: Service, task: Task) -> Problem 
         remedy += (
             OR + "move the files: " + command("volume", "move", "--from", typed, plain[0], "NODE")
         )
-    return Problem.for_service(
+    problem = Problem.for_service(
         service, f"waits for {name}, which {why}; on another node it would lack its files", remedy
     )
+    if is_up:
+        return problem
+    return replace(problem, caused_by=node.id, reason_code=Reason.NODE_DOWN.value)
 
 
 def check_backup_coverage(service: Service) -> Problem | None:

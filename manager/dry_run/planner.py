@@ -132,7 +132,7 @@ class Planner:
         shown = self._store.visible_view
         wanted = shown(simulation.view)
         services = list(filter(None, (wanted.get(Service, id) for id in changed)))
-        warnings = [text for one in services for text in warn(wanted, one)]
+        warnings = list(dict.fromkeys(text for one in services for text in warn(wanted, one)))
         warnings += protection_warnings.warnings(shown(before), wanted, services)
         simulation.speed_up_updates(changed)
         simulation.run()

@@ -34,8 +34,14 @@ def volume_warnings(view: View, service: Service, *, lists_losses: bool = False)
         *data_risks.find_volume_hazards(view, service),
         *_check_change(view, service, lists_losses=lists_losses),
     ]
-    shown = problems[: 2 * SHOWN_MAX]
-    return [f"{service.spec.name} {problem.text}; {problem.remedy!s}" for problem in shown]
+    texts = dict.fromkeys(_warning(view, service, problem) for problem in problems)
+    return list(texts)[: 2 * SHOWN_MAX]
+
+
+def _warning(view: View, service: Service, problem: Problem) -> str:
+    if problem.caused_by:
+        return data_risks.newer_files_warning(view, service, problem)
+    return f"{service.spec.name} {problem.text}; {problem.remedy!s}"
 
 
 def _check_change(view: View, service: Service, *, lists_losses: bool) -> Iterator[Problem]:

@@ -227,7 +227,7 @@ def _newer_copy_problem(
         go_back = set_home_commands(view, volume, newer.node_id)
         ways.append("go back to them, without the writes since the restore: " + go_back)
     has = "may have" if newer.state is CopyState.AWAY else "has"
-    return Problem.for_service(
+    problem = Problem.for_service(
         service,
         text=f"uses a restored backup of its volume {volume}, and {newer.hostname} {has} newer "
         "files",
@@ -235,6 +235,18 @@ def _newer_copy_problem(
         remedy=join_remedies(OR, ways),
         severity="warning",
     )
+    return replace(problem, caused_by=newer.node_id, volumes=(volume,))
+
+
+def newer_files_warning(view: View, service: Service, problem: Problem) -> str:
+    """Return a problem about newer files in words that are the same for the whole stack."""
+    copies = newer_copies.on_node(view, problem.caused_by)
+    [volume] = problem.volumes
+    names = sorted((volume, *_newer_beside(view, service, volume, copies[volume])))
+    names = [name for name in names if not newer_copies.is_unchanged(copies[name])]
+    copy = copies[names[0]]
+    remedy = newer_copies.rescue_or_forget(view, copy, names)
+    return f"{copy.hostname} {newer_copies.headline(copy, names)}; {remedy!s}"
 
 
 def _newer_beside(view: View, service: Service, volume: str, newer: VolumeCopy) -> list[str]:

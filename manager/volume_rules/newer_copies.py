@@ -4,11 +4,12 @@ They are the only copy of all that was written after the backup.
 """
 
 import datetime as dt
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
 from common.model.node import Node
-from common.model.remedy import Remedy, command
+from common.model.remedy import OR, Remedy, command
 from common.model.volume import CopyState, NewerWrites, VolumeCopy, VolumeRecord
 from manager.queries import nodes
 from manager.store.view import Tx, View
@@ -88,6 +89,16 @@ def rescue_remedy(view: View, copy: VolumeCopy) -> str:
     if nodes.is_ready(view, copy.node_id):
         return f"on {copy.hostname}, {how}"
     return f"when {copy.hostname} runs again, {how}"
+
+
+def headline(copy: VolumeCopy, volumes: Sequence[str]) -> str:
+    """Return what follows the name of the node in a warning about all `volumes`."""
+    has = "may have" if copy.state is CopyState.AWAY else "has"
+    return f"{has} newer files than the restored backups of {', '.join(volumes)}"
+
+
+def rescue_or_forget(view: View, copy: VolumeCopy, volumes: Sequence[str]) -> Remedy:
+    return rescue_remedy(view, copy) + OR + "give them up: " + forget_command(view, copy, *volumes)
 
 
 def forget_command(view: View, copy: VolumeCopy, *volumes: str) -> Remedy:

@@ -95,7 +95,7 @@ def _show(
     client: Client, problems: list[Problem], name: str | None, subject: Diagnosis | None
 ) -> None:
     shown = ShownErrors()
-    for problem in map(shown.add, group_problems(problems)):
+    for problem in map(shown.add, group_problems(_summarized(problems))):
         print_unfiltered("\n".join(format_problem(problem)) + "\n")
     if not problems and client.was_stale:
         what = name or "the cluster"
@@ -126,12 +126,23 @@ def _show(
             click.echo("\n".join(wrap_text(line, _width(), "  ", " " * 18)))
 
 
+def _summarized(problems: list[Problem]) -> list[Problem]:
+    """Return `problems` with the leader's summary in place of those that have one cause."""
+    causes = {problem["CausedBy"] for problem in problems if "Summary" in problem}
+    return [
+        problem.get("Summary", problem)
+        for problem in problems
+        if "Summary" in problem or problem.get("CausedBy") not in causes
+    ]
+
+
 def group_problems(problems: list[Problem]) -> list[Problem]:
     """Return `problems` with one entry for each problem that many services have alike."""
     groups: dict[object, list[Problem]] = {}
     for problem in problems:
         own = re.compile(rf"(?<![\w.-]){re.escape(problem['Name'])}(?![\w-])")
         texts = (problem["Text"], problem["Remedy"], *problem["Reasons"])
+        texts += tuple(problem.get("Effects", ()))
         key = (problem["Kind"], problem["Severity"], *(own.sub("\0", text) for text in texts))
         groups.setdefault(key, []).append(problem)
     found = []
@@ -154,6 +165,7 @@ def format_problem(problem: Problem) -> list[str]:
     lines[0] = click.style(severity, fg=_COLOURS.get(severity)) + lines[0].removeprefix(severity)
     rows: list[tuple[str, list[RemedyPart]]]
     rows = [("why", [{"Text": reason}]) for reason in problem["Reasons"]]
+    rows += [("so", [{"Text": effect}]) for effect in problem.get("Effects", ())]
     rows += [("tried", [{"Text": problem["Tried"]}]), ("do", [])]
     for part in problem.get("RemedyParts", ()):
         if part.get("Separates"):

@@ -77,6 +77,11 @@ export interface Problem {
   Remedy: string;
   /** The remedy in pieces. */
   RemedyParts?: { Text: string; Command?: string[] }[];
+  /** The id of a node. */
+  CausedBy?: string;
+  /** Stands for all problems with the same `CausedBy`. */
+  Summary?: Problem;
+  Effects?: string[];
 }
 
 export interface Changes {

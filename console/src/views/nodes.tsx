@@ -2,7 +2,7 @@
 
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
-import { byName, useCluster } from "../cluster";
+import { byName, summarized, useCluster } from "../cluster";
 import { filters, get } from "../daemon/api";
 import type { NodeRow, Task } from "../daemon/types";
 import { Empty, FilterField, State } from "../parts/basics";
@@ -99,7 +99,7 @@ export function Node({ name }: { name: string }): JSX.Element {
           </span>
         ))}
       </p>
-      <ProblemCards problems={cluster.problems.filter((problem) => problem.ID === node.ID)} />
+      <ProblemCards problems={summarized(cluster.problems).filter((problem) => problem.ID === node.ID)} />
       {node.Availability === "drain" && !isDown && stacks === undefined && (
         <p role="status">
           {node.Tasks > 0

@@ -1,7 +1,7 @@
 // The first view: nodes with their tasks, stacks with their health, updates, problems and last events.
 
 import type { ComponentChildren, JSX } from "preact";
-import { byName, stacksOf, useCluster } from "../cluster";
+import { byName, stacksOf, summarized, useCluster } from "../cluster";
 import { get } from "../daemon/api";
 import type { Happening } from "../daemon/types";
 import { BackupNote } from "../parts/backups";
@@ -26,7 +26,8 @@ const EVENTS_MS = 5000;
 export function Overview(): JSX.Element {
   const cluster = useCluster();
   const { may } = useRights();
-  const { problems, connection } = cluster;
+  const { connection } = cluster;
+  const problems = summarized(cluster.problems);
   const services = [...cluster.services.values()];
   const nodes = byName(cluster.nodes.values()).sort((a, b) => Number(a.State === "ready") - Number(b.State === "ready"));
   const ready = nodes.filter((node) => node.State === "ready").length;
@@ -64,7 +65,7 @@ export function Overview(): JSX.Element {
                 <span>
                   <a href={placeOf(problem)}>{problem.Name}</a> <bdi>{problem.Text}</bdi>
                   <small class="below">
-                    <bdi>{problem.Reasons[0] ?? (problem.Kind === "stack" && problem.Remedy)}</bdi>
+                    <bdi>{problem.Effects?.[0] ?? problem.Reasons[0] ?? (problem.Kind === "stack" && problem.Remedy)}</bdi>
                   </small>
                 </span>
                 <State name={problem.Severity} />

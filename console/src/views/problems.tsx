@@ -2,7 +2,7 @@
 
 import type { JSX } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
-import { useCluster } from "../cluster";
+import { summarized, useCluster } from "../cluster";
 import type { LogLine } from "../daemon/log_lines";
 import { joined, readLog } from "../daemon/logs";
 import type { Problem } from "../daemon/types";
@@ -15,7 +15,8 @@ import { hrefOf } from "../route";
 const LAST_LINES = 5;
 
 export function Problems(): JSX.Element {
-  const { problems, isTryingRoutes, lost } = useCluster();
+  const { problems: entries, isTryingRoutes, lost } = useCluster();
+  const problems = summarized(entries);
   const none = lost !== "" ? "Problems are unknown" : isTryingRoutes ? "Checking routes …" : "No problems";
   return (
     <>
@@ -66,6 +67,7 @@ function ProblemCard({ problem }: { problem: Problem }): JSX.Element {
         facts={[
           ["Since", problem.Since && <Ago at={problem.Since} />],
           ["Cause", problem.Reasons.join("\n")],
+          ["Effects", problem.Effects?.join("\n")],
           ["Log", log],
           ["Tried", problem.Tried],
           ["Remedy", problem.Remedy && <Remedy problem={problem} />],

@@ -3,9 +3,12 @@
 `shoal why` asks the same functions, so it advises only a command that can bring the service back.
 """
 
+import datetime as dt
 from collections.abc import Collection
 from typing import NamedTuple
 
+from common.model.backups import BackupStatus
+from common.model.base import ZERO_TIME
 from common.model.remedy import Remedy
 from common.model.service import Service
 from common.model.volume import CopyState, VolumeRecord, is_bind_record_name
@@ -138,6 +141,26 @@ def recovery_remedy(view: View, node_id: str, volume: str) -> Remedy | None:
     disposable = dict.fromkeys((*group.disposable, *_presumed_caches_beside(view, node_id, group)))
     return remedies.recover_remedy(
         view, priced, node_id, disposable=[*disposable], unsaved=group.unsaved
+    )
+
+
+def joint_remedy(view: View, node_id: str, volumes: Collection[str]) -> Remedy | None:
+    """Return one recovery for the groups of all `volumes`, at the price of the oldest backup."""
+    groups = [group for group in find_groups(view, node_id) if {*group.saved} & {*volumes}]
+    if not groups:
+        return None
+
+    def made_at(volume: str) -> dt.datetime:
+        status = view.get(BackupStatus, volume)
+        return status.made_at if status and status.made_at else ZERO_TIME
+
+    oldest = min((name for group in groups for name in group.saved), key=made_at)
+    unsaved = {name for group in groups for name in group.unsaved}
+    disposable = {name for group in groups for name in group.disposable}
+    for group in groups:
+        disposable.update(_presumed_caches_beside(view, node_id, group))
+    return remedies.recover_remedy(
+        view, oldest, node_id, disposable=sorted(disposable), unsaved=sorted(unsaved)
     )
 
 

@@ -100,7 +100,7 @@ async def test_the_user_chooses_the_files_after_the_loss_of_a_home():
         cluster["w1"].power_off()
         await asyncio.sleep(30)
         waits = "waits for w1, which is down and has its volume shop"
-        assert waits in await output_of(cluster, "why")
+        assert waits in await output_of(cluster, "why shop")
         await cluster.shoal("volume restore --to=w2 --machine-is-off shop")
         await cluster["w1"].start()
         assert await cluster.settle()

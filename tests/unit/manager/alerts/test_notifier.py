@@ -24,6 +24,7 @@ from tests.unit.manager.orchestrator.conftest import full_world
 
 __all__ = ["full_world"]
 DOWN, READY = NodeState.DOWN, NodeState.READY
+OUTAGE = "\nerror n1: is down\n  these services wait for it: db\n"
 
 
 class Receivers:
@@ -84,14 +85,14 @@ async def test_an_error_is_told_after_a_minute_and_its_end_once(heard):
     await heard.world.node("n1", state=DOWN)
     assert (await heard.after(55))[0] == []
     [text], _ = await heard.after(30)
-    assert "\nerror db: " in text
+    assert OUTAGE in text
     assert await heard.after(3600) == ([], 0)
     await heard.world.node("n1", state=READY)
     assert await heard.after(160) == ([], 0)
     [text], beats = await heard.after(3600)
     assert beats >= 59
     assert "\nended: db has had no error" in text
-    assert "error db" not in text
+    assert OUTAGE not in text
     assert [alert.told for alert in heard.world.store.view().find(Alert)] == [(), ()]
 
 
@@ -111,7 +112,7 @@ async def test_an_error_that_comes_and_goes_is_told_once(heard, down_s, up_s):
         said += (await heard.after(down_s))[0]
         await heard.world.node("n1", state=READY)
         said += (await heard.after(up_s))[0]
-    assert "".join(said).count("error db") == 1
+    assert "".join(said).count(OUTAGE) == 1
     assert "ended" not in "".join(said)
 
 
@@ -135,7 +136,7 @@ async def test_a_message_that_cannot_be_delivered_is_a_warning_until_it_is(heard
         await heard.notifier.send_test("ALERT-1")
     heard.error = ""
     [text], _ = await heard.after(600)
-    assert "error db" in text
+    assert OUTAGE in text
     await heard.notifier.send_test("heartbeat-1")
     assert heard.warnings() == []
 
@@ -158,7 +159,7 @@ async def test_an_error_that_ends_before_it_can_be_delivered_is_told_late(heard)
     await heard.after(600)
     heard.error = ""
     [text], _ = await heard.after(3600)
-    assert text.index("\nerror db: ") < text.index("\nended: db ")
+    assert text.index(OUTAGE) < text.index("\nended: db ")
     assert heard.warnings() == []
 
 
@@ -170,7 +171,7 @@ async def test_a_receiver_that_answers_too_late_gets_few_repetitions(heard):
     heard.error = ""
     await heard.notifier.send_test("alert-1")
     [text], _ = await heard.after(16)
-    assert "error db" in text
+    assert OUTAGE in text
 
 
 @pytest.mark.parametrize("hangs", [False, True])

@@ -17,6 +17,7 @@ from manager.backups.restore.node_recovery import NodeRecovery
 from manager.backups.restore.request import RestoreRequest
 from manager.diagnosis.checks import run_checks
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.volume_rules.change_warnings import volume_warnings
 from tests.support.fakes.memory_proposer import LoopClock
 from tests.unit.manager.backups.repository import error_of, nodes
 from tests.unit.manager.orchestrator.conftest import full_world
@@ -104,6 +105,30 @@ async def test_why_and_alerts_offer_the_command_with_its_price(disks, nodes, sho
     for now in (0, ALERT_AFTER_S):
         tracker.record_problems(problems(nodes), now)
     assert any(line.endswith(offer) for line in tracker.build_notification(()).lines)
+
+
+async def test_one_recovery_is_offered_at_the_price_of_the_oldest_backup(disks, nodes, shop):
+    assert await nodes.run("shop_db") == ""
+    await lose(disks)
+    assert await nodes.run("shop_db") != ""
+    [summary] = [problem.summary for problem in problems(nodes) if problem.summary]
+    assert summary.remedy.count("node recover") == 1
+    assert "without the last 3 hours of writes" in summary.remedy
+    assert "these backups have failed: shop_db" in summary.effects
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+async def test_the_newer_files_of_a_node_are_one_message(disks, nodes, shop, is_removed):
+    await lose(disks)
+    assert await recover(nodes) == ""
+    if is_removed:
+        await nodes.store.update(lambda tx: tx.delete(Node, "n1"))
+    first, *others = (problem for problem in problems(nodes) if "newer" in str(problem))
+    assert {problem.caused_by for problem in others} == {"n1"}
+    view = nodes.store.view()
+    [warning] = {text for each in view.all(Service) for text in volume_warnings(view, each)}
+    for text in (first.summary.remedy, warning):
+        assert "shoal volume forget --from n1 shop_db shop_files shop_logs" in text
 
 
 @pytest.mark.parametrize("state", [NodeState.DOWN, NodeState.UNKNOWN, None])
