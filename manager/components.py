@@ -34,6 +34,7 @@ from manager.control.loop import Loop
 from manager.csi.csi_controller import CSIController
 from manager.csi.provisioner import Provisioner
 from manager.deployments.compose_rules import ComposeRules
+from manager.deployments.container_name_owners import ContainerNameOwners
 from manager.deployments.deployer import Deployer
 from manager.deployments.garbage_collector import GarbageCollector
 from manager.deployments.release_watcher import ReleaseWatcher
@@ -198,6 +199,7 @@ class ManagerComponents:
             VolumeEnforcer(),
             VolumeHomeReconciler(),
             VolumeOwnerReconciler(),
+            ContainerNameOwners(),
             Reaper(),
             GarbageCollector(),
             Autoscaler(dispatcher.usage),

@@ -26,7 +26,7 @@ from common.compose import stack_spec
 from common.compose.build_config import BuildConfig
 from common.compose.container_spec import Spec
 from common.compose.project import Project
-from common.compose.stack_labels import PATHS, RESTART_WITH, RESTART_WITH_RELEASE
+from common.compose.stack_labels import GAINED_LABELS, GAINED_LABELS_RELEASE, PATHS
 from common.compose.swarm_ignored_keys import DeployedStack
 from common.compose.variable_usage import collect_stack_inputs, stored_source
 from common.errors import Invalid
@@ -90,9 +90,10 @@ def prepare_stack(
             )
     else:
         spec, builds, lines = deployed_files.stack_with_deployed_files(project, deployed)
-    if is_older(deployed.release or FIRST, RESTART_WITH_RELEASE):
+    if is_older(deployed.release or FIRST, GAINED_LABELS_RELEASE):
         for service in spec["Services"]:  # an older leader would only see a change in the label
-            service.get("Labels", {}).pop(RESTART_WITH, None)
+            for label in GAINED_LABELS:
+                service.get("Labels", {}).pop(label, None)
     spec["Source"] = stored_source(project, profiles)
     if _stores_variables(project):
         spec["Inputs"] = _inputs(project, profiles, builds, deployed, choices)

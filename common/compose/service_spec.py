@@ -118,8 +118,10 @@ def convert_service(
     for key in ("expose", "attach", "develop"):
         section.get_raw(key)  # mark these keys as known: they need no action here
     _check_pull_policy(section)
-    if section.get_string("container_name"):
-        why = "is only an alias on the stack's own networks; for external ones, add it to aliases:"
+    if container_name := section.get_string("container_name"):
+        why = "is only a name in DNS; containers are named after their tasks"
+        if "." in container_name:
+            why = "has a dot, so it resolves on external networks only if it is under aliases:"
         section.add_verbose_note("container_name", why)
     deploy = section.section("deploy")
     mode = _mode(deploy, section)

@@ -21,7 +21,10 @@ NEVER_PULL = "never"
 PULLED_AT = "x-shoal.pulled_at"  # when a deployment has taken the image from its registry
 NO_NETWORK = "x-shoal.no_network"  # on a service that `network_mode: none` has cut off
 RESTART_WITH = "x-shoal.restart_with"  # on a service: its dependencies with `restart: true`
-RESTART_WITH_RELEASE = "0.8.0"
+CONTAINER_NAME = "x-shoal.container_name"  # on a service that has an external network
+# A stack from an earlier release gains these without a change of its files, so they start nothing.
+GAINED_LABELS = (RESTART_WITH, CONTAINER_NAME)
+GAINED_LABELS_RELEASE = "0.8.0"
 NAME_MAX = 63  # of a volume or secret
 
 

@@ -11,6 +11,7 @@ from common.compose.non_string_keys import is_number_or_bool_key
 from common.compose.project import Project, active_services, display_path, evaluate_env
 from common.compose.section_reader import Section
 from common.compose.service_names import hostname_and_link_aliases
+from common.compose.stack_labels import CONTAINER_NAME
 from common.compose.start_order import start_order
 from common.compose.subnet_size import subnet_size_error
 from common.compose.swarm_ignored_keys import translate_keys
@@ -265,10 +266,19 @@ class _Stack:
                 for kind in ("secrets", "configs")
             },
         )
+        if container_name := self._external_container_name(section):
+            spec.setdefault("Labels", {})[CONTAINER_NAME] = container_name
         if full in self.builds:
             template = spec.setdefault("TaskTemplate", {})
             template.setdefault("ContainerSpec", {})["Image"] = build_config.placeholder_image(full)
         return spec
+
+    def _external_container_name(self, section: Section) -> str:
+        """Return the `container_name` of a service that has an external network, or ""."""
+        unchecked = self._unchecked.get(str(section.keys[-1]), section)  # reports no error twice
+        keys = unchecked.sections("networks") or ("default",)
+        networks = (self._networks[key] for key in keys if key in self._networks)
+        return unchecked.get_string("container_name") if any(map(_is_external, networks)) else ""
 
     def _env(self, section: Section) -> list[str]:
         """Return the variables of `env_file` and `environment`. Later variables have priority."""
@@ -348,7 +358,7 @@ class _Stack:
             if target in _NODE_NETWORKS:
                 found.append({"Target": target})
                 continue
-            # On a shared network, it could be the full name of another stack's service.
+            # On a shared network, the leader decides who gets the name in CONTAINER_NAME.
             names = [name] if _is_external(network) else [name, container_name]
             attachment = {"Target": target, "Aliases": list(dict.fromkeys([*names, *aliases]))}
             found.append(attachment | ({"DriverOpts": options} if options else {}))

@@ -64,6 +64,7 @@ class Network(Object, frozen=True, kw_only=True):
     ipam: IPAM = msgspec.field(default_factory=IPAM)
     pending_delete: bool = False
     allocation_error: str = ""
+    container_names: dict[str, str] = {}  # name -> stack; see manager/queries/container_names.py
 
     @property
     def is_node_local(self) -> bool:

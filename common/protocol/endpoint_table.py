@@ -112,6 +112,11 @@ class PublishedPort(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     over: bool | UnsetType = UNSET
 
 
+# Prefixes of the aliases for a `container_name`: each service that has it is a claimant, and one
+# stack owns it. A user's alias cannot have a tab. A new field would upset the digest of 0.7.0.
+CLAIMED_NAME, OWNED_NAME = "claimed\t", "owned\t"
+
+
 class ServiceEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False, tag="service"):
     """The data of a service that the load balancer and the DNS server need."""
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from common.compose.stack_labels import RESTART_WITH
+from common.compose.stack_labels import GAINED_LABELS
 from common.errors import Forbidden, Hidden
 from common.model import proxy_network
 from common.model.access_control import AccessRole, Caller, ImageAccessUnverified
@@ -395,11 +395,11 @@ def _runs_the_same(old: ServiceSpec, new: ServiceSpec) -> bool:
 
 
 def _normalize(spec: ServiceSpec) -> ServiceSpec:
-    """Drop what only restarts, and sort the lists that Docker's client sorts in each update."""
+    """Drop what changes no container, and sort the lists that Docker's client sorts."""
     if (container := spec.task_template.container_spec) is not None:
         mounts = sorted(container.mounts, key=lambda mount: mount.target)
         ulimits = sorted(container.ulimits, key=lambda limit: limit.name)
         container = replace(container, mounts=tuple(mounts), ulimits=tuple(ulimits))
     task = replace(spec.task_template, container_spec=container, force_update=0)
-    labels = {key: value for key, value in spec.labels.items() if key != RESTART_WITH}
+    labels = {key: value for key, value in spec.labels.items() if key not in GAINED_LABELS}
     return replace(spec, task_template=task, labels=labels)

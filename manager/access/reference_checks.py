@@ -98,6 +98,7 @@ class ReferenceChecker:
             self.check_label_reference(late, stack)
         for attachment in task.networks:
             self._check_aliases(attachment)
+            self._check_full_name(service.spec.name, attachment)
         self.check_volumes(service.spec)
         if container.image not in self._caller.proven_images and self.needs_image_access_check(
             container.image
@@ -163,6 +164,14 @@ class ReferenceChecker:
         """Whether `name` begins like the objects of another stack that exists."""
         starts = tuple(f"{stack.lower()}_" for stack in self._foreign_stacks if stack)
         return name.lower().startswith(starts) and not self._is_own_name(name)
+
+    def _check_full_name(self, name: str, attachment: NetworkAttachmentConfig) -> None:
+        """A full name wins over a `container_name`, and would take its clients."""
+        network = self._after.get(Network, attachment.target)
+        owner = network.container_names.get(name.lower()) if network else None
+        if owner is not None and not self._caller.can_access_stack(owner):
+            what = f"name a service {name}, which is a container_name outside of the stack"
+            raise admin_only_error(self._caller, what, "choose another name")
 
     def _check_aliases(self, attachment: NetworkAttachmentConfig) -> None:
         """On a network that stacks share, an alias could attract the clients of another service."""

@@ -12,7 +12,7 @@ from common.model.stack import StackSpec
 from common.model.task import ResourceRequirements, Resources, Task, TaskState
 from manager.deployments.service_order import is_routed
 from manager.orchestrator.dependencies import dependents
-from manager.queries import ephemeral_data
+from manager.queries import container_names, ephemeral_data
 from manager.scheduler.nodeset import is_ready
 from manager.specs import (
     backup_labels,
@@ -66,6 +66,7 @@ def collect_warnings(
         *_architecture_warnings(view, service),
         *_spec_warnings(service.spec),
         *ephemeral_data.warnings(view, service),
+        *container_names.warnings(view, service),
     ]
 
 

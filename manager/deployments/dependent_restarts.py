@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from common.compose.stack_labels import RESTART_WITH, restart_triggers
+from common.compose.stack_labels import GAINED_LABELS, restart_triggers
 from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackObjectChange
@@ -61,16 +61,21 @@ def with_restarts(
 def effective_changes(parts: Sequence[StackObjectChange]) -> list[StackObjectChange]:
     """Return the changes for which one-time services run.
 
-    A stack from before 0.8.0 gains the label for restarts without any change of its files.
+    A stack from before 0.8.0 gains some labels without any change of its files.
     """
-    return [part for part in parts if part.action != "keep" and part.changed != (RESTART_WITH,)]
+    return [
+        part
+        for part in parts
+        if part.action != "keep"
+        if not part.changed or {*part.changed} - {*GAINED_LABELS}
+    ]
 
 
 def without_label_on_job(spec: ServiceSpec) -> ServiceSpec:
-    """A job never restarts with a dependency, and a new label would make it run again."""
+    """A job needs none of `GAINED_LABELS`, and a new label would make it run again."""
     if not spec.mode.is_job:
         return spec
-    labels = {name: value for name, value in spec.labels.items() if name != RESTART_WITH}
+    labels = {name: value for name, value in spec.labels.items() if name not in GAINED_LABELS}
     return replace(spec, labels=labels)
 
 

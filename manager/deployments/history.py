@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from common.compose.stack_labels import RESTART_WITH
+from common.compose.stack_labels import GAINED_LABELS
 from common.errors import Invalid
 from common.model.caller_context import non_admin_caller
 from common.model.deployment import FAILED, SUCCEEDED, Deployment
@@ -280,6 +280,6 @@ def _has_same_specs(one: Deployment, other: Deployment) -> bool:
 
 def _services(stack: StackSpec, scaled: Collection[str]) -> list[ServiceSpec]:
     """Blank the labels that can differ between deployments of the same code."""
-    blank = {SOURCES: "", RESTART_WITH: ""}
+    blank = dict.fromkeys((SOURCES, *GAINED_LABELS), "")
     specs = (replace(spec, labels=spec.labels | blank) for spec in stack.services)
     return [replace(spec, mode=ServiceMode()) if spec.name in scaled else spec for spec in specs]

@@ -58,6 +58,9 @@ GATES: dict[str, Gate] = {
     "online_restore": Gate(
         "0.8.0", "restores without a stop", fields={"Service": ("volume_move.is_online",)}
     ),
+    "container_names": Gate(
+        "0.8.0", "container names on external networks", fields={"Network": ("container_names",)}
+    ),
     "overlay_check": Gate(
         "0.8.0",
         "overlay checks of new nodes",

@@ -98,10 +98,12 @@ def service_entries(
     service: Service,
     network_id: Callable[[str], str],
     stays_on: Callable[[str], bool] = lambda _: False,
+    more_aliases: Callable[[str], tuple[str, ...]] = lambda _: (),
 ) -> list[EndpointTableEntry]:
     """Return the entry of a service: its name, VIPs, aliases and published ports.
 
     `network_id` converts the name or id of a network to its id, or to "" if it is unknown.
+    `more_aliases` returns those that the spec does not have, for the id of a network.
 
     A service without networks and without ports in ingress mode has no entry. A service that is
     being removed has no ports, and is known only on the networks for whose ids `stays_on` is true.
@@ -121,7 +123,7 @@ def service_entries(
         service_id=service.id,
         name=service.spec.name,
         vips=vips,
-        aliases={network: names for network, names in aliases.items() if names},
+        aliases={id: names + more_aliases(id) for id, names in aliases.items() if names},
         ports=ports,
         vips6=vips6 or UNSET,
     )

@@ -22,6 +22,7 @@ from manager.dispatcher.assignments.route_source import RouteSource
 from manager.dispatcher.assignments.task_index import TaskIndex, discard_from_index
 from manager.dispatcher.assignments.task_names import NO_NAMES, TaskNames, task_names
 from manager.dispatcher.assignments.unreachable_tasks import AllowedTraffic
+from manager.queries import container_names
 
 
 class EndpointTracker:
@@ -153,7 +154,10 @@ class EndpointTracker:
                 for other in self._removed.namesakes(service)
             )
 
-        entries = endpoint_entries.service_entries(service, self._network_id, stays_on)
+        def aliases(network_id: str) -> tuple[str, ...]:
+            return container_names.table_aliases(service, self._networks[network_id])
+
+        entries = endpoint_entries.service_entries(service, self._network_id, stays_on, aliases)
         self._table.replace_entries(_owner(service), entries)
 
     def _network_id(self, target: str) -> str:

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from common.model.cluster import Cluster
 from common.model.deployment import FAILED, SUCCEEDED, Deployment
+from common.model.network import Network
 from common.model.node import Availability
 from common.model.task import Task, TaskState, VolumeAttachment
 from common.model.volume import PublishState, PublishStatus, VolumeRecord
@@ -141,6 +142,13 @@ async def the_record_of_a_volume_follows_its_nodes_new_name(cluster):
 async def a_volume_belongs_to_the_stack_that_defines_it(cluster):
     await deploy(cluster, WITH_VOLUME)
     await cluster.until(lambda: cluster.view().get(VolumeRecord, "shop_data").owner == "shop", 10)
+
+
+@needs("ContainerNameOwners")
+async def a_container_name_gets_an_owner(cluster):
+    await cluster.shoal("network create --driver overlay edge")
+    await start_web(cluster, "--network name=edge,alias=web --label x-shoal.container_name=app")
+    await cluster.until(lambda: cluster.view().find(Network, name="edge")[0].container_names, 10)
 
 
 @needs("VolumeEnforcer")

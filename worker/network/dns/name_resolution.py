@@ -12,6 +12,9 @@ check that calls this name could never pass. For a single replica of a compose f
 its program may listen at that name.
 
 The host name of a task leads to it, also before it is active, unless something else has that name.
+
+On an external network, a `container_name` comes after full names and the asker's own stack, and
+before the aliases and host names there (`manager/queries/container_names.py`).
 """
 
 import random
@@ -20,6 +23,8 @@ from ipaddress import ip_address, ip_network
 from typing import NamedTuple, Protocol
 
 from common.protocol.endpoint_table import (
+    CLAIMED_NAME,
+    OWNED_NAME,
     NetworkItem,
     OverlayEndpoint,
     OverlayNetwork,
@@ -107,6 +112,7 @@ def lookup(table: NameTable, scopes: Sequence[NetworkScope], name: str) -> Looku
         if name.endswith(suffix):
             asked.append((scope.network_id, name.removesuffix(suffix)))
     matches = [match for at, part in asked if (match := _match(table, at, part)).items]
+    matches = _with_container_names(table, scopes, asked, matches)
     if len(matches) > 1 or (matches and len(matches[0].items) > 1):
         matches = _in_stacks(matches, _own_stacks(table, scopes)) or matches
     found = None
@@ -145,12 +151,43 @@ class _Match(NamedTuple):
     tasks: bool = False
 
 
-def _match(table: NameTable, network_id: str, name: str) -> _Match:
+def _match(table: NameTable, network_id: str, name: str, prefix: str = "") -> _Match:
     if name.startswith(_TASKS):
-        named = table.find_by_name(network_id, name.removeprefix(_TASKS))
+        named = table.find_by_name(network_id, prefix + name.removeprefix(_TASKS))
         if services := [item for item in named if isinstance(item, ServiceEntry)]:
             return _Match(network_id, services, tasks=True)
-    return _Match(network_id, table.find_by_name(network_id, name))
+    return _Match(network_id, table.find_by_name(network_id, prefix + name))
+
+
+def _with_container_names(
+    table: NameTable,
+    scopes: Sequence[NetworkScope],
+    asked: Sequence[tuple[str, str]],
+    matches: list[_Match],
+) -> list[_Match]:
+    """Return `matches`, or what takes their place if the name is a `container_name`."""
+    claimed = [match for place in asked if (match := _match(table, *place, CLAIMED_NAME)).items]
+    owned = [match for place in asked if (match := _match(table, *place, OWNED_NAME)).items]
+    if not claimed and not owned:
+        return matches
+    stacks = _own_stacks(table, scopes)
+    if _in_stacks(matches, stacks):
+        return matches
+    names = {name.removeprefix(_TASKS) for _, name in asked}
+    items = (item for match in matches for item in match.items)
+    if any(not isinstance(item, ServiceEntry) or item.name.lower() in names for item in items):
+        return matches
+    owners = {match.network_id: match for match in owned}
+    hosts = (item for place in asked for item in table.find_by_hostname(*place))
+    tasks = [item for item in hosts if isinstance(item, OverlayEndpoint)]
+    if not matches and any(_stacks(table.service(task.service_id)) & stacks for task in tasks):
+        return []
+    if own := _in_stacks(claimed, stacks):
+        return own
+    # An owner takes nothing from those who have the name on the asker's other networks.
+    if matches or any(task.network_id not in owners for task in tasks):
+        return [owners.get(match.network_id, match) for match in matches]
+    return owned
 
 
 def _where_served(table: NameTable, match: _Match, matches: Sequence[_Match]) -> _Match:

@@ -192,7 +192,7 @@ def test_an_invalid_service_option_is_refused_with_advice(
 @pytest.mark.parametrize(
     ("text", "note"),
     [
-        ("container_name: a", "container_name: is only an alias on the stack's own networks"),
+        ("container_name: a", "container_name: is only a name in DNS"),
         ("ipc: host", "ipc: is left out: each task has its own"),
         ("pid: host", "pid: is left out"),
         ("userns_mode: host", "userns_mode: is left out"),
@@ -255,6 +255,7 @@ def test_a_container_name_is_no_alias_on_an_external_network(directory: Director
         {"Target": "staging_default", "Aliases": ["web", "shop_web"]},
         {"Target": "proxy", "Aliases": ["web"]},
     ]
+    assert spec["Labels"] == {"x-shoal.container_name": "shop_web"}
 
 
 def test_options_with_the_same_meaning_in_docker_give_no_note(directory: Directory) -> None:

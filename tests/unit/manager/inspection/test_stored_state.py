@@ -95,7 +95,7 @@ LEFT_OUT = {
     "`stack config` prints the file": """Stack.source StackInputs.template StackInputs.directory
         StackInputs.scopes""",
     "its name, and its labels, which are listed one by one": "Stack.spec",
-    "the file states it": "x-shoal.no_network x-shoal.restart_with",
+    "the file states it": "x-shoal.no_network x-shoal.restart_with x-shoal.container_name",
     "it is only in requests": "EnvFile.sources",
     "the stack is removed by then; `stack env ls` lists the variables": """Stack.leftover
         StackExpiry.is_over Deployment.is_suspended""",

@@ -1,0 +1,118 @@
+"""Tests to whom a `container_name` leads on a network that stacks share."""
+
+import contextlib
+import json
+
+from common.model.cluster import Cluster
+from common.model.service import Service
+from common.model.task import Task
+from common.release_versions import FLOOR
+from tests.sim.cluster.steps import JOB, deploy_role, output_of
+from tests.support.cluster.cluster import simulated_cluster
+from worker.network.dns.name_resolution import NetworkScope, lookup
+
+PLAIN = {"image": "web:1", "networks": ["edge"]}
+APP = PLAIN | {"container_name": "blog-app"}
+
+
+@contextlib.asynccontextmanager
+async def cluster_with_proxy():
+    async with simulated_cluster() as cluster:
+        await cluster.shoal("network create --driver overlay --label shoal.open_to=pr edge")
+        await cluster.shoal("service create --detach --name proxy --network edge web:1")
+        yield cluster
+
+
+async def deploy(cluster, stack, services, **options):
+    file = {"services": services, "networks": {"edge": {"external": True}}}
+    cluster.write({"compose.yaml": json.dumps(file)})
+    return await output_of(cluster, f"stack deploy {stack}", **options)
+
+
+async def reached(cluster, name="blog-app", asker="proxy"):
+    """Return the services to which the node's DNS leads a task of `asker`."""
+    assert await cluster.settle(1)
+    view, table = cluster.view(), cluster["m1"].networks.table
+    [service] = view.find(Service, name=asker)
+    [task] = view.find(Task, service_id=service.id)
+    scopes = [
+        NetworkScope(each.network_id, each.network_name, each.addresses[0].partition("/")[0])
+        for each in task.networks_attachments
+    ]
+    found = lookup(table, scopes, name)
+    return {
+        table.service(item.service_id).name
+        for address in (found.addresses if found else ())
+        for scope in scopes
+        for item in table.find_by_address(scope.network_id, address)
+    }
+
+
+async def test_a_staging_never_gets_the_name_of_production():
+    async with cluster_with_proxy() as cluster:
+        assert "is taken" not in await deploy(cluster, "blog", {"app": APP})
+        said = await deploy(cluster, "staging", {"app": APP, "worker": PLAIN})
+        assert "blog-app of staging_app is taken by stack blog on network edge" in said
+        for name in ("blog-app", "tasks.blog-app", "blog-app.edge"):
+            assert await reached(cluster, name) == {"blog_app"}
+            assert await reached(cluster, name, "staging_worker") == {"staging_app"}
+        await cluster.shoal("stack rm blog")
+        assert not await reached(cluster)
+        await deploy(cluster, "blog", {"app": APP})
+        assert await reached(cluster) == {"blog_app"}
+
+        await cluster.shoal("stack rm blog staging")
+        assert not await reached(cluster)
+        await deploy(cluster, "news", {"app": APP})
+        assert await reached(cluster) == {"news_app"}
+        await cluster.shoal("service create --name blog-app --network edge web:1")
+        assert await reached(cluster) == {"blog-app"}
+
+
+async def test_a_role_takes_no_name_of_another_stack():
+    role = {"caller": deploy_role("pr")}
+    async with cluster_with_proxy() as cluster:
+        await deploy(cluster, "blog", {"app": APP, "api": PLAIN})
+        names = ("api", "blog_api", "example.com", "pr-app")
+        services = {f"s{n}": PLAIN | {"container_name": name} for n, name in enumerate(names)}
+        said = await deploy(cluster, "pr", services | {"blog-app": APP}, **role)
+        assert "is taken by another stack" in said
+        assert await reached(cluster) == {"blog_app"}
+        found = [await reached(cluster, name) for name in names]
+        assert found == [{"blog_api"}, {"blog_api"}, set(), {"pr_s3"}]
+        create = "service create --name blog-app -l com.docker.stack.namespace=pr --network edge"
+        assert "is a container_name" in await output_of(cluster, create, "web:1", code=1, **role)
+        await cluster.shoal("stack rm blog")
+        assert not await reached(cluster, "api") | await reached(cluster, "blog_api")
+
+
+async def test_the_name_on_another_network_of_the_asker_stays():
+    async with cluster_with_proxy() as cluster:
+        await deploy(cluster, "shop", {"db": APP | {"networks": ["default"]}})
+        await cluster.shoal(
+            "service create --name both --network edge --network shop_default web:1"
+        )
+        await deploy(cluster, "blog", {"app": APP})
+        assert await reached(cluster, asker="both") == {"shop_db"}
+
+
+async def test_stacks_of_the_last_release_get_the_name_without_a_restart():
+    migrated = {"migrate": {"condition": "service_completed_successfully"}}
+    services = {
+        "migrate": PLAIN | {"image": "migrate:1", "container_name": "blog-migrate"},
+        "app": APP | {"networks": ["default", "edge"], "depends_on": migrated},
+    }
+    async with cluster_with_proxy() as cluster:
+        cluster.registry.push("migrate:1", JOB)
+        await cluster.shoal("swarm update --upgrade hold")
+        await cluster.manager.store.update(lambda tx: tx.change(tx.find(Cluster)[0], release=FLOOR))
+        for stack in ("blog", "staging"):
+            await deploy(cluster, stack, services)
+        assert not await reached(cluster)
+        await cluster.shoal("swarm update --upgrade finish")
+        await cluster.until(lambda: cluster.view().find(Cluster)[0].release != FLOOR, 30)
+        started = len(cluster.started)
+        for stack in ("staging", "blog"):
+            await deploy(cluster, stack, services)
+            assert await reached(cluster) == {"blog_app"}
+        assert len(cluster.started) == started
