@@ -56,6 +56,8 @@ from manager.routes.route_table import RouteTable
 from manager.scheduler.scheduler import Scheduler
 from manager.stack_expirer import StackExpirer
 from manager.store.store import Store
+from manager.verdicts.front_checks import FrontChecks
+from manager.verdicts.fronts import has_front
 from manager.verdicts.port_checks import PortChecks
 from manager.verdicts.route_checks import RouteChecks
 from manager.volume_operations.abandoned_copies import AbandonedCopies
@@ -138,6 +140,7 @@ class ManagerComponents:
             Provisioner(self._store, CSIController(self._storage)),
             moves,
             route_checks,
+            FrontChecks(self._store, monitor, dispatcher.stops),
             ports,
             shortages,
             AbandonedCopies(self._store, asks),
@@ -189,7 +192,7 @@ class ManagerComponents:
     def _create_loops(self, dispatcher: Dispatcher, route_checks: RouteChecks) -> list[Loop]:
         scheduler = Scheduler(dispatcher.resources, stacks=ComposeRules())
         return [
-            *leader_loops.service_loops(self._ids, scheduler, dispatcher.silent_nodes),
+            *leader_loops.service_loops(self._ids, scheduler, dispatcher.silent_nodes, has_front),
             ClusterUpgrader(),
             RecoveryGate(Deployer(self.api.deployments, route_checks)),
             RecoveryGate(ReleaseWatcher()),

@@ -8,6 +8,7 @@ from common.ids import IdGenerator
 from manager.allocator.allocator import Allocator
 from manager.backups.recovery.loop_gate import RecoveryGate
 from manager.control.loop import Loop, LoopTurnLock, run
+from manager.orchestrator.front_trials import HasFront, skip_trials
 from manager.orchestrator.orchestrator import Orchestrator
 from manager.orchestrator.reconcile_state import SilentNodes
 from manager.scheduler.scheduler import Scheduler
@@ -15,7 +16,10 @@ from manager.store.store import Store
 
 
 def service_loops(
-    ids: IdGenerator, scheduler: Scheduler, silent_nodes: SilentNodes = dict
+    ids: IdGenerator,
+    scheduler: Scheduler,
+    silent_nodes: SilentNodes = dict,
+    has_front: HasFront = skip_trials,
 ) -> list[Loop]:
     """Return the loops that create the tasks of services, and assign addresses and nodes.
 
@@ -25,7 +29,7 @@ def service_loops(
     return [
         scheduler,
         Allocator(scheduler.place_new_tasks),
-        RecoveryGate(Orchestrator(ids, scheduler.place_new_tasks, silent_nodes)),
+        RecoveryGate(Orchestrator(ids, scheduler.place_new_tasks, silent_nodes, has_front)),
     ]
 
 

@@ -426,6 +426,8 @@ class Task(Object, frozen=True, kw_only=True):
     was_stopped: bool = False  # by `stack stop`; see manager/orchestrator/stopped_services.py
     resumes: bool = False  # it follows such a task, and gets all its files if it has the same node
     has_stale_dump: bool = False  # see manager/volume_rules/stale_dumps.py
+    is_standby: bool = False  # it gets no new connections; see manager/orchestrator/front_trials.py
+    front_error: str = ""  # why it has failed its trial
     is_preview: bool = False  # its stack expires; set only in the copy that its node gets
 
     @property

@@ -180,6 +180,7 @@ VISIBLE: dict[type[Struct], FieldPermissions] = {kind: WRITTEN[kind] for kind in
         f"{_OBJECT} name labels spec service_id slot node_id service_annotations status"
         " desired_state spec_version job_iteration networks_attachments ports leaving start_after",
         "assigned_generic_resources volumes waits_for new_directories health_rule stops_first"
+        " is_standby front_error"
         " awaited_ports keeps_volumes has_stale_dump is_preview was_stopped resumes",
     ),
     task.TaskStatus: FieldPermissions(

@@ -2,16 +2,17 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from functools import cache, partial
 
 from common.model import proxy_network
 from common.model.service import Service
+from common.model.task import Task
 from common.protocol.dispatcher import (
     DRAIN_S,
     Applied,
 )
-from common.waiting import wait_for_event
+from common.waiting import at_most, wait_for_event
 from manager.dispatcher.assignments.assignments import Assignments, DelayedStop
 from manager.dispatcher.assignments.endpoint_entries import Topics
 from manager.dispatcher.assignments.proxy_detection import PossibleProxies, has_traefik_labels
@@ -23,6 +24,7 @@ log = logging.getLogger("manager.dispatcher.dispatcher")  # one `part` in the lo
 # Maximum number of seconds that a leaving node waits before it stops its containers. A node that
 # has just booted is slow to confirm. The wait must end within the limit of a call, `rpc.CALL_S`.
 AVOID_S = 8.0
+_POLL_S = 0.02
 _INHERITED_PROXIES = "those of the last leader"
 
 
@@ -36,6 +38,7 @@ class DelayedStops:
         self._changed = asyncio.Event()  # set when the barrier's next deadline may have changed
         self._leaving: dict[str, asyncio.Event] = {}  # set when the node may stop its containers
         self._newly_leaving: list[str] = []
+        self._batches = 0  # how many were sent
         self.unanswered = 0  # how many confirmations of nodes were missing when tasks were stopped
 
     async def run(self, on_release: Callable[[], None]) -> None:
@@ -61,6 +64,7 @@ class DelayedStops:
 
     def start_delays(self, holds: Iterable[DelayedStop]) -> None:
         """Start the delays, after the batch that takes the tasks out of the nodes' tables."""
+        self._batches += 1
         alike: dict[tuple[Topics, PossibleProxies, float], list[str]] = {}
         for hold in holds:
             key = hold.topics, hold.proxies, max(hold.linger_s, self._drain_of(hold))
@@ -87,6 +91,29 @@ class DelayedStops:
             await wait_for_event(released, AVOID_S)
         finally:
             self._leaving.pop(node_id, None)
+
+    async def wait_until_applied(
+        self, tasks: Collection[Task], node_ids: Collection[str], timeout_s: float
+    ) -> bool:
+        """Wait until the tables of these nodes have `tasks`. Return False after `timeout_s`."""
+
+        def is_known(task: Task) -> bool:
+            known = self._assignments.index.tasks.get(task.id)
+            return known is not None and known.version.index >= task.version.index
+
+        def has_applied(node_id: str, sequence: int) -> bool:
+            node = self._nodes.records.get(node_id)
+            is_down = self._assignments.index.is_node_down(node_id)
+            return is_down or (node is not None and node.applied >= sequence)
+
+        async with at_most(timeout_s):
+            await _poll(lambda: all(map(is_known, tasks)))
+            batches = self._batches
+            await _poll(lambda: self._batches > batches or not self._assignments.is_dirty)
+            sequences = {node_id: self.last_sent(node_id) for node_id in node_ids}
+            await _poll(lambda: all(has_applied(*item) for item in sequences.items()))
+            return True
+        return False
 
     def on_applied(self, node_id: str, applied: Applied) -> None:
         if applied.proxy_lags:
@@ -184,3 +211,8 @@ class DelayedStops:
         for node_id in self._nodes.liveness.live_nodes():
             if self._assignments.feed.node_topics(node_id) & topics:
                 yield node_id, self._nodes.records[node_id]
+
+
+async def _poll(condition: Callable[[], bool]) -> None:
+    while not condition():  # noqa: ASYNC110
+        await asyncio.sleep(_POLL_S)

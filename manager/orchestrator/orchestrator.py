@@ -42,6 +42,7 @@ from manager.orchestrator import (
     update,
 )
 from manager.orchestrator.dependency_index import DependencyIndex
+from manager.orchestrator.front_trials import HasFront, skip_trials
 from manager.orchestrator.global_services import GlobalMode
 from manager.orchestrator.group_turns import GroupIndex
 from manager.orchestrator.image_data_directory import with_image_data_directory
@@ -107,7 +108,9 @@ class Orchestrator:
         ids: IdGenerator,
         placing: PlaceTasks = skip_placement,
         silent_nodes: SilentNodes = dict,
+        has_front: HasFront = skip_trials,
     ) -> None:
+        self._has_front = has_front
         self._silent_nodes = functools.cache(silent_nodes)  # for one pass
         self._ids = ids
         self._placing = placing
@@ -291,6 +294,7 @@ class Orchestrator:
             ran=self._ran.get(service.id, {}),
             waits_for=Cause(waits.tasks_reason, waits.tasks),
             update_waits_for=Cause(waits.update_reason, waits.update),
+            has_front=functools.partial(self._has_front, view),
             stop_held_until=stop_order.held_until(
                 view, service, self._dependency_index.by_name, now
             ),
@@ -427,7 +431,8 @@ class Orchestrator:
             has_booted = was_booting and task.status.reason is not Reason.BOOTING
             # The status of an update may still quote why the task had no node.
             has_found_node = bool(old.status.err) and state.has_node and not before.has_node
-            if is_overdue or has_booted or has_found_node or (task.leaving and not old.leaving):
+            has_news = is_overdue or has_booted or has_found_node or _may_end_trial(old, task)
+            if has_news or (task.leaving and not old.leaving):
                 self._dirty[task.service_id] = None
                 self._note(task)
             if task.was_stopped and not old.was_stopped:  # `stack start` has revived its slot
@@ -455,6 +460,13 @@ class Orchestrator:
                 self._trackers.pop(task.service_id, None)
         self._dirty[task.service_id] = None
         self._note(task)
+
+
+def _may_end_trial(old: Task, task: Task) -> bool:
+    """Whether a task that stays in the state RUNNING was rejected, or is being restarted."""
+    if task.status.state is not TaskState.RUNNING:
+        return False
+    return task.front_error != old.front_error or (old.status.is_up and not task.status.is_up)
 
 
 def _lets_old_stop(old: Task, task: Task, *, is_updating: bool) -> bool:

@@ -53,6 +53,7 @@ class ServiceContext:
     - `group` and `peer_tasks`: the service's group, and the tasks of the other services in it
     - `capacity`: slot number -> how many replicas fit on the available nodes that could take it
     - `stop_held_until`: set while an ending service waits for its dependents (`stop_order.py`)
+    - `has_front`: whether the new tasks of a service get a trial (`front_trials.py`)
     """
 
     service: Service
@@ -72,6 +73,7 @@ class ServiceContext:
     silent_nodes: SilentNodes = dict
     capacity: Callable[[int], int] = lambda _: 0
     stop_held_until: dt.datetime | None = None
+    has_front: Callable[[Service], bool] = lambda _: False
 
     def for_replacement(self, task: Task | None) -> "ServiceContext":
         """Return the context for the next task in the slot of `task`.

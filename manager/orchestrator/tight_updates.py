@@ -156,6 +156,8 @@ def _lacks_room(task: Task) -> bool:
 def _is_changing(context: ServiceContext, slot: Slot, task: Task) -> bool:
     if not should_run(task):
         return not has_stopped(context, slot, task)
+    if task.is_standby:
+        return True
     is_on_its_way = task.stops_first or not is_unassigned(task)
     return is_on_its_way and task.status.state < TaskState.RUNNING and not _is_old(context, task)
 

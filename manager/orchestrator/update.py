@@ -44,7 +44,14 @@ from common.reason_codes import (
     Cause,
     Reason,
 )
-from manager.orchestrator import group_turns, node_waits, restart, task_watch, tight_updates
+from manager.orchestrator import (
+    front_trials,
+    group_turns,
+    node_waits,
+    restart,
+    task_watch,
+    tight_updates,
+)
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
@@ -178,12 +185,13 @@ def apply_failure_action(
     rules = _rules(service)
     if not failures:
         return service
-    reason = _reason(failures[-1])
+    rejected = [task for task in failures if task.front_error]
+    reason = _reason((rejected or failures)[-1])
     action = rules.failure_action
     if _state(service) == "updating" and tight_updates.has_stopped_old_task(context, slots):
         action = "rollback"
         reason = f"{reason}; {tight_updates.STOPPED_FIRST}"
-    elif len(failures) / task_plan.slot_count <= rules.max_failure_ratio:
+    elif not rejected and len(failures) / task_plan.slot_count <= rules.max_failure_ratio:
         return service
     if service.update_status is not None and service.update_status.rebalancing:
         return _end_rebalancing(context, task_plan, reason)
@@ -239,6 +247,7 @@ def advance(
 ) -> Service:
     """Plan the next step of the update. Return the service with its new update status."""
     service = context.service
+    front_trials.plan_trials(context, task_plan)
     if is_paused(service):
         _take_back_unstarted(context, task_plan)
     held = _close_surplus(context, task_plan)
@@ -260,7 +269,7 @@ def advance(
     slots += unheard
     busy = [slot for slot in slots if _is_busy(context, task_plan, slot, since)]
     rules = _rules(service)
-    taken = len(busy) + task_plan.busy_elsewhere
+    taken = len(busy) + task_plan.busy_elsewhere - _count_handed_over(context, busy)
     free = len(waiting) if not rules.parallelism else max(rules.parallelism - taken, 0)
     waits = context.update_waits_for if waiting else NO_CAUSE
     unplaced = tight_updates.placement_wait(context, task_plan, busy)
@@ -275,6 +284,17 @@ def advance(
     if waiting or busy or task_plan.is_partial or any(_needs_update(context, s) for s in unheard):
         return service
     return _finish(context, task_plan, slots, service)
+
+
+def _count_handed_over(context: ServiceContext, busy: Iterable[Slot]) -> int:
+    """Count the slots on trial that the next batch need not wait for: at most one batch.
+
+    So trials do not slow down a good release. Without a spare node, an old task might have to stop.
+    """
+    rules = _rules(context.service)
+    if rules.delay or context.lacks_node:
+        return 0
+    return min(sum(slot.active[0].is_standby for slot in busy), rules.parallelism)
 
 
 def _replace_next(
@@ -366,6 +386,8 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> Cause:
     held, guard = NO_CAUSE, _stop_guard(context, task_plan)
     for slot in task_plan.slots().values():
         if len(slot.active) < 2 or not (clean := _clean(context, slot)):
+            continue
+        if front_trials.is_on_trial(slot):
             continue
         best = max(clean, key=lambda task: (task.status.state, task.created_at, task.id))
         is_tight = best.stops_first and not is_paused(context.service)
@@ -507,6 +529,8 @@ def _is_busy(context: ServiceContext, task_plan: TaskPlan, slot: Slot, since: dt
     clean = _clean(context, slot)
     if not clean or _failure(context, slot) is not None:
         return False
+    if front_trials.is_on_trial(slot):
+        return True
     task = clean[-1]
     if task.status.state is TaskState.RUNNING:
         done = unexpired_deadline(context.now, task.updated_at, _rules(context.service).delay)
@@ -581,6 +605,8 @@ def _failure(context: ServiceContext, slot: Slot) -> Task | None:
     """Return the newest task of `slot` that belongs to this update and failed, or None."""
     since = _started(context.service)
     for task in reversed(slot.tasks):
+        if task.front_error and should_run(task) and not _dirty(context, task):
+            return task
         # The update also waits for an earlier task that is still starting, so that can be overdue.
         is_earlier = task.created_at < since and task.status.state >= TaskState.RUNNING
         if is_earlier or _dirty(context, task):
@@ -686,6 +712,8 @@ def _gives_way(context: ServiceContext, task: Task, since: dt.datetime) -> bool:
 
 def _reason(task: Task) -> str:
     """Return why the update failed. If `task` has ended, the text begins with Docker's words."""
+    if task.front_error:
+        return f"task {task.id}: {task.front_error}"
     if has_exited(task):
         text = f"failure or early termination of task {task.id}"
     elif task.status.reason in START_FAILED:
@@ -786,6 +814,13 @@ def _rules(service: Service) -> UpdateRules:
 def is_start_first(service: Service) -> bool:
     """Whether an update of `service` stops an old task only after the new one runs."""
     return update_order.is_start_first(service, rollback=_state(service) in _ROLLBACK_STATES)
+
+
+def keeps_old_task_on_failure(service: Service) -> bool:
+    """Whether a new task that fails would end the update, and leave the old one running."""
+    if _state(service) in _ROLLBACK_STATES or current_revision(service).cause == "rollback":
+        return False  # the task that a rollback replaces is not one to return to
+    return is_start_first(service) and _rules(service).failure_action != "continue"
 
 
 def _state(service: Service) -> str:

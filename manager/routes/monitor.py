@@ -179,6 +179,10 @@ class RouteMonitor:
         """Whether a route or port worked before the last change. A new leader does not know."""
         return self._worked.get(service_id, {}).get(name)
 
+    def mark_failed_before(self, route: RouteStatus) -> None:
+        """Record that `route` has failed before the new tasks of the last change got requests."""
+        self._worked.setdefault(route.service_id, {})[route.name] = False
+
     def mark_verified(self, view: View, services: Sequence[Service]) -> None:
         """Record the routes and ports of `services` as working, after a successful update."""
         for service in services:

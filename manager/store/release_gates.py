@@ -61,6 +61,9 @@ GATES: dict[str, Gate] = {
     "container_names": Gate(
         "0.8.0", "container names on external networks", fields={"Network": ("container_names",)}
     ),
+    "front_checks": Gate(
+        "0.8.0", "checks through a front", fields={"Task": ("is_standby", "front_error")}
+    ),
     "overlay_check": Gate(
         "0.8.0",
         "overlay checks of new nodes",

@@ -155,6 +155,8 @@ class FailureTracker:
             yield TaskActivity.BLOCKED, NO_NODE
         for task in filter(should_run, tasks):
             state, reason = task.status.state, task.status.err
+            if task.is_standby:  # the end of its trial may make room for the next task
+                yield TaskActivity.TRYING, ""
             has_started = task.status.is_up and task.status.reason is not Reason.BOOTING
             if state is TaskState.COMPLETE or (has_started and not mode.is_job):
                 continue

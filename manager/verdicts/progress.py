@@ -587,6 +587,8 @@ def _may_give_up(task: Task) -> bool:
 
 def task_status_reason(task: Task) -> str:
     """Return why `task` has ended, or why it waits."""
+    if task.front_error:
+        return task.front_error
     if task.status.err or task.status.state is not TaskState.COMPLETE:
         return task.status.plain_error or task.status.message or f"task {task.status.state.value}"
     return "its command ended with exit code 0, but has to keep running"
@@ -637,5 +639,5 @@ def _task_error(tasks: Sequence[Task]) -> str:
 
 def _find_failing_task(tasks: Sequence[Task]) -> Task | None:
     """Return the newest task that has ended by itself, or else the newest one with an error."""
-    found = [task for task in tasks if has_exited(task) or task.status.err]
+    found = [task for task in tasks if has_exited(task) or task.status.err or task.front_error]
     return max(found, key=lambda task: (has_exited(task), by_age(task)), default=None)

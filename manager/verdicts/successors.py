@@ -57,7 +57,7 @@ def is_paused_by_single_crashes(service: Service, tasks: Sequence[Task]) -> bool
         return False
     began = status.started_at or service.created_at
     new = [task for task in tasks if task.created_at >= began]
-    if any(task.status.reason in START_FAILED for task in new):
+    if any(task.status.reason in START_FAILED or task.front_error for task in new):
         return False
     slots = [slot for slot in TaskPlan(new).slots().values() if any(map(has_exited, slot.tasks))]
     return bool(slots) and all(_is_second_attempt(slot.tasks) for slot in slots)

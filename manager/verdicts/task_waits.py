@@ -9,6 +9,7 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.reason_codes import Reason
+from manager.orchestrator import task_watch
 from manager.orchestrator.reconcile_state import node_is_down, should_run, slot_key
 from manager.specs import defaults
 from manager.store.view import View
@@ -31,6 +32,8 @@ def with_wait(view: View, progress: ServiceProgress, now: dt.datetime) -> Servic
 def describe_wait(view: View, service: Service, tasks: Sequence[Task], now: dt.datetime) -> str:
     """Return what `tasks`, which have the current spec, have been waiting for; or ""."""
     wanted = [task for task in tasks if should_run(task)]
+    if any(_is_long_on_trial(view, task, now) for task in wanted):
+        return "keeps the old task until the route of its front works with the new one"
     slow = [task for task in wanted if now - task.updated_at >= NOTICEABLE]
     for task in slow:
         if text := _describe_task_wait(view, task):
@@ -66,6 +69,13 @@ def stopping_predecessor(view: View, task: Task) -> Task | None:
         if is_stopping and not node_is_down(view.get(Node, old.node_id)):
             return old
     return None
+
+
+def _is_long_on_trial(view: View, task: Task, now: dt.datetime) -> bool:
+    if not task.status.is_up or now - task_watch.running_since(task) < NOTICEABLE:
+        return False
+    slot_tasks = view.find(Task, slot=(task.service_id, slot_key(task)))
+    return any(other.is_standby and should_run(other) for other in slot_tasks)
 
 
 def _describe_task_wait(view: View, task: Task) -> str:

@@ -214,7 +214,7 @@ def is_serving(task: Task, boot_id: str = "") -> bool:
     does not count.
     """
     said = not boot_id or task.status.boot_id == boot_id
-    return said and task.status.is_up and not is_stopping(task)
+    return said and task.status.is_up and not (is_stopping(task) or task.is_standby)
 
 
 def awaits_port(task: Task) -> bool:

@@ -1,0 +1,320 @@
+"""Asks the routes of fronts about new tasks, and returns the visitors to the old ones on errors.
+
+See `manager/orchestrator/front_trials.py`. All trials of a stack switch together, because one page
+may need several of its services. A new leader finds them in the store, and counts the rounds anew.
+"""
+
+import asyncio
+import dataclasses
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from common.model import routes
+from common.model.node import Node
+from common.model.service import Service
+from common.model.task import Task, TaskState
+from common.probes import http_probe
+from common.protocol.timeouts import ANSWER_S
+from common.readiness_verdict import VerdictState
+from common.waiting import wait_for_event
+from manager.orchestrator import front_trials, update
+from manager.orchestrator.front_trials import Trial
+from manager.orchestrator.reconcile_state import TaskPlan, should_run
+from manager.routes.monitor import RouteMonitor
+from manager.routes.probes import loop_time
+from manager.routes.status import RouteStatus, sample_services
+from manager.store.store import Store, Tx, View
+from manager.store.watch import WatchLagged
+from manager.verdicts import front_rounds, fronts
+from manager.verdicts.front_rounds import FailedRound
+
+# Together, these two leave a second of the five within which the visitors have to be back.
+_SWITCH_S = 1.0
+_SILENCE_S = 3.0
+_PROOFS_S = 5.0  # a slow page gives fewer proofs
+_WATCH_S = 2.0  # between the requests while a new task starts
+
+
+class EndpointTables(Protocol):
+    """See `manager/dispatcher/delayed_stops.py`."""
+
+    async def wait_until_applied(
+        self, tasks: Collection[Task], node_ids: Collection[str], timeout_s: float
+    ) -> bool: ...
+
+
+@dataclasses.dataclass(slots=True)
+class _Trials:
+    """The trials of one stack, in one state of the store."""
+
+    by_new_task: dict[str, Trial] = dataclasses.field(default_factory=dict)
+    fronts: dict[str, Service] = dataclasses.field(default_factory=dict)  # also of starting tasks
+    slots: int = 1  # of the largest service
+
+
+class FrontChecks:
+    """Runs on the leader, with one check for each stack that has trials or is about to."""
+
+    def __init__(self, store: Store, monitor: RouteMonitor, tables: EndpointTables) -> None:
+        self._store = store
+        self._monitor = monitor
+        self._tables = tables
+        self._checks: dict[str, _StackCheck] = {}
+
+    async def run(self) -> None:
+        with self._store.watch(kinds=frozenset({Task})) as watcher:
+            async with asyncio.TaskGroup() as group:
+                changed: Iterable[object] = self._store.view().all(Task)
+                while True:
+                    self._wake_checks(group, changed)
+                    await watcher.wait()
+                    try:
+                        changed = [event.object for event in watcher.take_events()]
+                    except WatchLagged:
+                        changed = self._store.view().all(Task)
+
+    def _wake_checks(self, group: asyncio.TaskGroup, changed: Iterable[object]) -> None:
+        view = self._store.view()
+        for task in changed:
+            if not (isinstance(task, Task) and _may_need_check(view, task)):
+                continue
+            if task.stack not in self._checks:
+                check = _StackCheck(self._store, self._monitor, self._tables, task.stack)
+                self._checks[task.stack] = check
+                group.create_task(self._check(task.stack))
+            if task.is_standby:
+                self._checks[task.stack].has_news.set()
+
+    async def _check(self, stack: str) -> None:
+        await self._checks[stack].run()
+        del self._checks[stack]
+
+
+class _StackCheck:
+    def __init__(
+        self, store: Store, monitor: RouteMonitor, tables: EndpointTables, stack: str
+    ) -> None:
+        self.has_news = asyncio.Event()
+        self._store = store
+        self._monitor = monitor
+        self._tables = tables
+        self._stack = stack
+        self._rounds: list[FailedRound] = []
+        self._tried: set[str] = set()  # the new tasks that these rounds are about
+        self._failed_before: set[str] = set()  # pages, before any of these tasks had a visitor
+
+    async def run(self) -> None:
+        """Return when the stack has no trials, and no task starts that will have one."""
+        while True:
+            self.has_news.clear()
+            trials = self._read()
+            if trials.by_new_task:
+                await self._run_round(trials)
+            elif not trials.fronts:
+                return
+            elif not await wait_for_event(self.has_news, _WATCH_S):
+                self._monitor.start_probes(self._store.view(), self._pages(trials))
+
+    def _read(self) -> _Trials:
+        return _read_trials(self._store.view(), self._stack)
+
+    def _pages(self, trials: _Trials) -> list[RouteStatus]:
+        return [
+            page
+            for page in sample_services(self._store.view(), trials.fronts.values())
+            if page.check != routes.CHECK_OFF
+            if self._monitor.has_worked(page.service_id, page.name) is not False
+        ]
+
+    async def _run_round(self, trials: _Trials) -> None:
+        self._note_new_tasks(trials)
+        find_node = partial(self._store.view().get, Node)
+        if not all(
+            front_trials.is_working(new, find_node) for _, new in trials.by_new_task.values()
+        ):
+            self._rounds.clear()  # a lost node says nothing about the release
+            await self._write(_use_old)
+            await self._pause(_WATCH_S)
+            return
+        failed = await self._ask_new_tasks(trials)
+        if not failed:
+            await self._write(_accept, self._tried)
+            return
+        await self._switch(_use_old, ANSWER_S)
+        failed_with_old = {page.name for page in await self._find_failures(failed, trials)}
+        regressions = [page for page in failed if page.name not in failed_with_old]
+        self._failed_before &= failed_with_old
+        if _is_other_update_starting(self._store.view(), trials):
+            self._rounds = self._rounds[
+                -1:
+            ]  # the new tasks may need it, so their time begins later
+        page = (regressions or failed)[0]
+        self._rounds.append(FailedRound(loop_time(), page.status, bool(regressions)))
+        match front_rounds.judge(self._rounds):
+            case VerdictState.FAILED:
+                await self._write(partial(_reject, page), self._tried)
+            case VerdictState.UNVERIFIED:
+                self._excuse(failed, trials)
+                await self._write(_accept, self._tried)
+            case _:
+                await self._pause(front_rounds.pause_s(self._rounds))
+
+    def _note_new_tasks(self, trials: _Trials) -> None:
+        if self._tried.isdisjoint(trials.by_new_task):
+            results = self._monitor.pages.results
+            failing = {name for name, result in results.items() if result.failures}
+            # After the first slot, the tasks of this release may be the cause.
+            self._failed_before = failing & self._failed_before if self._tried else failing
+        if not self._tried.issuperset(trials.by_new_task):
+            self._rounds.clear()  # each task gets the whole time to warm up
+        self._tried = set(trials.by_new_task)
+
+    async def _ask_new_tasks(self, trials: _Trials) -> list[RouteStatus]:
+        """Return the pages that fail. A node that lags may still get good ones from old tasks."""
+        deadline = loop_time() + http_probe.WARM_UP_S
+        while pages := self._pages(trials):
+            is_switched = await self._switch(_use_new, _SWITCH_S)
+            failed = await self._find_failures(pages, trials)
+            if failed or is_switched or loop_time() >= deadline:
+                return failed
+        return []
+
+    async def _find_failures(
+        self, pages: Sequence[RouteStatus], trials: _Trials
+    ) -> list[RouteStatus]:
+        deadline = loop_time() + _PROOFS_S
+        for _ in range(front_rounds.proofs_needed(trials.slots)):
+            async with asyncio.TaskGroup() as group:
+                probe = group.create_task(
+                    self._monitor.probe(self._store.view(), pages, loop_time())
+                )
+                _, is_silent = await asyncio.wait([probe], timeout=_SILENCE_S)
+                if is_silent:  # the request keeps its connection, so a slow page can still pass
+                    await self._write(_use_old)
+            # A front or proxy that cannot be asked neither accuses a task, nor clears one.
+            answers = (page for page in probe.result() if page.answer or self._rounds)
+            failed = [page for page in answers if not page.is_working]
+            if failed or is_silent or loop_time() >= deadline:
+                return failed
+        return []
+
+    async def _switch(self, change: Callable[[Trial], Trial], timeout_s: float) -> bool:
+        """Return whether the nodes of the fronts have followed the change in time."""
+        await self._write(change)
+        trials = self._read()
+        node_ids = {
+            task.node_id
+            for front_id in trials.fronts
+            for task in self._store.view().find(Task, service_id=front_id)
+            if task.status.is_up
+        }
+        tasks = [task for trial in trials.by_new_task.values() for task in trial]
+        return await self._tables.wait_until_applied(tasks, node_ids, timeout_s)
+
+    async def _write(
+        self, change: Callable[[Trial], Trial], only: Collection[str] | None = None
+    ) -> None:
+        """Change the trials that are still open, or `only` those of some new tasks."""
+
+        def write_batch(tx: Tx) -> bool:
+            for task_id, trial in _read_trials(tx, self._stack).by_new_task.items():
+                if tx.is_full:
+                    return False
+                if only is None or task_id in only:
+                    for task in change(trial):
+                        if task not in trial:
+                            tx.put(task)
+            return True
+
+        while not await self._store.update(write_batch):
+            pass
+
+    async def _pause(self, seconds: float) -> None:
+        """Wait, unless another trial begins: its new task has visitors."""
+        deadline = loop_time() + seconds
+        while self._tried.issuperset(self._read().by_new_task):
+            self.has_news.clear()
+            if not await wait_for_event(self.has_news, deadline - loop_time()):
+                return
+
+    def _excuse(self, failed: Iterable[RouteStatus], trials: _Trials) -> None:
+        """Keep pages from failing the deployment if nothing in it can have broken them."""
+        view = self._store.view()
+        steps = (fronts.running_step(view, other) for other in _other_services(view, trials))
+        if not any(step and step.is_changed and not step.is_one_time for step in steps):
+            for page in failed:
+                if page.name in self._failed_before:
+                    self._monitor.mark_failed_before(page)
+
+
+def _may_need_check(view: View, task: Task) -> bool:
+    if task.is_standby:
+        return should_run(task)
+    if task.status.state is not TaskState.STARTING or not task.stack:
+        return False
+    service = view.get(Service, task.service_id)
+    return bool(service and update.is_in_progress(service) and fronts.find_fronts(view, service))
+
+
+def _read_trials(view: View, stack: str) -> _Trials:
+    trials = _Trials()
+    for service in view.find(Service, stack=stack):
+        slots = TaskPlan(filter(should_run, view.find(Task, service_id=service.id))).slots()
+        has_pair = False
+        for slot in slots.values():
+            pair = front_trials.find_pair(service, slot, partial(view.get, Node))
+            if pair is None or pair.new.front_error or pair.new.status.state < TaskState.STARTING:
+                continue
+            has_pair = True
+            if front_trials.is_on_trial(slot):
+                trials.by_new_task[pair.new.id] = pair
+                trials.slots = max(trials.slots, len(slots))
+        if has_pair:
+            trials.fronts |= {front.id: front for front in fronts.find_fronts(view, service)}
+    return trials
+
+
+def _other_services(view: View, trials: _Trials) -> list[Service]:
+    """Return the services that the pages need, apart from those on trial."""
+    on_trial = {trial.new.service_id for trial in trials.by_new_task.values()}
+    return [
+        service
+        for front in trials.fronts.values()
+        for service in fronts.with_dependencies(view, front)
+        if service.id not in on_trial
+    ]
+
+
+def _is_other_update_starting(view: View, trials: _Trials) -> bool:
+    return any(
+        should_run(task) and task.status.state.on_node and task.status.state < TaskState.RUNNING
+        for service in filter(update.is_in_progress, _other_services(view, trials))
+        for task in view.find(Task, service_id=service.id)
+    )
+
+
+def _use_new(trial: Trial) -> Trial:
+    return Trial(replace(trial.old, is_standby=True), replace(trial.new, is_standby=False))
+
+
+def _use_old(trial: Trial) -> Trial:
+    return Trial(replace(trial.old, is_standby=False), replace(trial.new, is_standby=True))
+
+
+def _accept(trial: Trial) -> Trial:
+    if not trial.new.status.is_up:  # the good answer may have come from the old task
+        return trial
+    old = replace(trial.old, is_standby=False, desired_state=TaskState.SHUTDOWN)
+    return Trial(old, replace(trial.new, is_standby=False))
+
+
+def _reject(page: RouteStatus, trial: Trial) -> Trial:
+    error = (
+        f"route {page.name} of {page.service} fails with the new task: {page.result_text}, so the "
+        f"visitors are back at the old one; {page.if_intended(has_stack=True)}"
+    )
+    old, new = _use_old(trial)
+    return Trial(old, replace(new, front_error=error))

@@ -1,0 +1,60 @@
+"""Judges new tasks with which the pages of their front fail. Does no I/O.
+
+A round asks the pages with the new tasks, and then the failed ones with the old tasks. Only a page
+that works with the old tasks counts against the release.
+"""
+
+import itertools
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from common.probes import http_probe
+from common.readiness_verdict import VerdictState
+from manager.orchestrator import task_watch
+
+_ROUNDS_MIN = 3  # a database that has come back between two requests proves nothing
+_UNDECIDED_S = 180.0  # for a page that fails now and then with the old tasks, too
+_PAUSE_MIN_S = 1.0
+_PAUSE_MAX_S = 10.0
+_PROOFS_PER_TASK = 4  # all requests miss the new task in less than 2% of the rounds
+_PROOFS_MAX = 64
+
+
+class FailedRound(NamedTuple):
+    at: float
+    status: int  # of the page with the new tasks
+    is_regression: bool
+
+
+def judge(rounds: Sequence[FailedRound]) -> VerdictState:
+    """Return FAILED to give the new tasks up, or UNVERIFIED if the old ones are no better."""
+    last = rounds[-1]
+    streak = _streak(rounds)
+    lasted_s = last.at - streak[-1].at
+    if last.is_regression:
+        # No less time than without a trial, where the route is asked after the task was watched.
+        limit_s = http_probe.grace_s(last.status) + task_watch.STABLE.total_seconds()
+        if lasted_s >= limit_s and len(streak) >= _ROUNDS_MIN:
+            return VerdictState.FAILED
+    elif lasted_s >= http_probe.ERROR_S or last.at - rounds[0].at >= _UNDECIDED_S:
+        return VerdictState.UNVERIFIED
+    return VerdictState.WAITING
+
+
+def pause_s(rounds: Sequence[FailedRound]) -> float:
+    """Each round may cost visitors an error, so they get rarer while the old tasks work."""
+    if not rounds[-1].is_regression:
+        return _PAUSE_MIN_S
+    lasted_s = rounds[-1].at - _streak(rounds)[-1].at
+    return min(max(lasted_s / 2, _PAUSE_MIN_S), _PAUSE_MAX_S)
+
+
+def proofs_needed(slots: int) -> int:
+    """Return how many good answers it takes, since a virtual IP chooses a task at random."""
+    return 1 if slots == 1 else min(slots * _PROOFS_PER_TASK, _PROOFS_MAX)
+
+
+def _streak(rounds: Sequence[FailedRound]) -> list[FailedRound]:
+    """Return the last rounds that have the same outcome, the newest first."""
+    outcome = rounds[-1].is_regression
+    return list(itertools.takewhile(lambda each: each.is_regression == outcome, reversed(rounds)))

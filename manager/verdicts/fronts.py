@@ -1,0 +1,71 @@
+"""Finds the routed services through which the update of another one can be checked."""
+
+from common.model.deployment import RUNNING, Deployment, DeploymentStep
+from common.model.extension_labels import ROUTE, STACK
+from common.model.node import Node
+from common.model.service import Service
+from common.model.task import Task
+from manager.orchestrator import update
+from manager.orchestrator.dependencies import dependency_names
+from manager.orchestrator.reconcile_state import should_run
+from manager.specs.outdated_tasks import is_task_outdated
+from manager.store.node_version_checks import cluster_supports
+from manager.store.view import View
+
+
+def find_fronts(view: View, service: Service) -> list[Service]:
+    """Return the routed services of its stack that depend on `service`, and can judge its update.
+
+    A service with a route is checked by its node. A front that changes after it shows nothing: the
+    new task may need the front's new settings, such as another port.
+    """
+    stack = service.spec.labels.get(STACK)
+    if not stack or ROUTE in service.spec.labels or not update.keeps_old_task_on_failure(service):
+        return []
+    if not cluster_supports(view, "front_checks"):
+        return []
+    name = service.spec.name.lower()
+    dependents = [
+        other for other in view.find(Service, stack=stack) if name in dependency_names(other.spec)
+    ]
+    changing = {other.id for other in dependents if _has_yet_to_change(view, other)}
+    return [
+        front
+        for front in dependents
+        if ROUTE in front.spec.labels
+        and changing.isdisjoint(other.id for other in with_dependencies(view, front))
+    ]
+
+
+def has_front(view: View, service: Service) -> bool:
+    return bool(find_fronts(view, service))
+
+
+def with_dependencies(view: View, front: Service) -> list[Service]:
+    """Return `front`, and the services of its stack that it needs, directly or through others."""
+    members = view.find(Service, stack=front.spec.labels[STACK])
+    unseen = {service.spec.name.lower(): service for service in members}
+    found = []
+    queue = [front]
+    while queue:
+        found.append(queue.pop())
+        queue += (unseen.pop(name) for name in dependency_names(found[-1].spec) if name in unseen)
+    return found
+
+
+def running_step(view: View, service: Service) -> DeploymentStep | None:
+    """Return what the running deployment of its stack does with `service`, if anything."""
+    for deployment in view.find(Deployment, stack=service.spec.labels[STACK]):
+        if deployment.state == RUNNING:
+            return next((step for step in deployment.steps if step.service_id == service.id), None)
+    return None
+
+
+def _has_yet_to_change(view: View, service: Service) -> bool:
+    step = running_step(view, service)
+    if step is not None and step.is_changed and step.is_pending:
+        return True
+    return any(
+        should_run(task) and is_task_outdated(service, task, view.get(Node, task.node_id))
+        for task in view.find(Task, service_id=service.id)
+    )

@@ -1,0 +1,191 @@
+"""A release behind the stack's own nginx is checked through the route of nginx."""
+
+import asyncio
+import contextlib
+import itertools
+
+import pytest
+
+from tests.sim.cluster.steps import change_program, deploy, output_of
+from tests.support.cluster.cluster import simulated_cluster
+from tests.support.cluster.queries import only_process, tasks_of
+from tests.support.cluster.registry import Program
+from tests.support.cluster.visitors import serving
+
+HOST = "shop.example.com"
+BROKEN = Program(http_status=500)
+STEP_S = 0.1
+long = pytest.mark.release_check
+
+
+async def release(cluster, tag, flags="", *, code=0, nginx=1, replicas=1, **update):
+    settings = {"replicas": replicas, "update_config": {"order": "start-first", **update}}
+    route = {"labels": {"shoal.route": f"{HOST}:80"}}
+    services = {
+        "app": {"image": f"app:{tag}", "deploy": settings},
+        "nginx": {"image": f"nginx:{nginx}", "depends_on": ["app"], "deploy": route},
+    }
+    return await deploy(cluster, f"{flags} shop", services, code=code)
+
+
+@contextlib.asynccontextmanager
+async def shop(second, *, replicas=1, **machines):
+    async with simulated_cluster(**machines) as cluster:
+        cluster.registry.push("nginx:1", Program(upstream="app"))
+        cluster.registry.push("app:2", second)
+        await release(cluster, 1, replicas=replicas)
+        yield cluster
+
+
+def images(cluster):
+    return sorted(process.image for process in cluster.running("shop_app"))
+
+
+def set_status(cluster, status, image=None):
+    for process in cluster.running("shop_app"):
+        if image in (None, process.image):
+            change_program(process, http_status=status)
+
+
+async def until_trial(cluster):
+    await cluster.until(lambda: any(task.is_standby for task in tasks_of(cluster, "shop_app")))
+    await asyncio.sleep(3)
+
+
+async def visit_during(cluster, work):
+    """Return the result of `work`, and the seconds of each outage."""
+    failures = []
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(work)
+        while not task.done():
+            failures.append(cluster.proxies.visit(HOST).status != 200)
+            await asyncio.sleep(STEP_S)
+    runs = itertools.groupby(failures)
+    return task.result(), [len(list(run)) * STEP_S for has_failed, run in runs if has_failed]
+
+
+@pytest.mark.parametrize(
+    ("replicas", "flags", "update"),
+    [
+        (1, "", {}),
+        pytest.param(4, "", {"max_failure_ratio": 0.9}, marks=long),
+        pytest.param(2, "--rollback-on-failure", {}, marks=long),
+        pytest.param(1, "", {"failure_action": "rollback"}, marks=long),
+    ],
+)
+async def test_a_broken_release_fails_and_the_old_tasks_keep_the_visitors(replicas, flags, update):
+    async with shop(BROKEN, replicas=replicas) as cluster:
+        old = cluster.running("shop_app")
+        work = release(cluster, 2, flags, code=1, replicas=replicas, **update)
+        output, outages = await visit_during(cluster, work)
+        assert "of shop_nginx fails with the new task: GET / got status 500" in output
+        assert sum(outages) < 5
+        await cluster.settle()
+        assert cluster.running("shop_app") == old
+        assert set(old) <= set(serving(cluster))
+        await release(cluster, 3, replicas=replicas)
+        assert images(cluster) == ["app:3"] * replicas
+
+
+async def test_the_old_task_serves_while_the_new_one_warms_up():
+    def warm_up(process):
+        asyncio.get_running_loop().call_later(55, lambda: change_program(process, http_status=200))
+
+    async with shop(Program(http_status=503, on_start=warm_up)) as cluster:
+        output, outages = await visit_during(cluster, release(cluster, 2))
+        assert "keeps the old task until the route of its front works" in output
+        assert sum(outages) < 5
+        assert images(cluster) == ["app:2"]
+
+
+@pytest.mark.parametrize(
+    ("status", "kept"), [(200, "app:2"), pytest.param(500, "app:1", marks=long)]
+)
+async def test_a_release_is_judged_when_the_database_is_back(status, kept):
+    async with shop(BROKEN) as cluster, asyncio.TaskGroup() as group:
+        deployment = group.create_task(release(cluster, 2, code=int(status == 500)))
+        await until_trial(cluster)
+        set_status(cluster, 500)
+        await asyncio.sleep(25)
+        set_status(cluster, 200, "app:1")
+        await asyncio.sleep(15)
+        set_status(cluster, status, "app:2")
+        await deployment
+        await cluster.settle()
+        assert images(cluster) == [kept]
+
+
+@long
+@pytest.mark.parametrize("fails_after_s", [0, 4])
+async def test_a_page_that_failed_before_the_switch_leaves_a_release_unverified(fails_after_s):
+    async with shop(Program(http_status=500, boot_s=10)) as cluster:
+        asyncio.get_running_loop().call_later(fails_after_s, set_status, cluster, 500)
+        await release(cluster, 2, "--rollback-on-failure", code=3)
+        assert images(cluster) == ["app:2"]
+
+
+@long
+async def test_a_release_that_needs_the_next_settings_of_its_front_is_let_through():
+    async with shop(Program(http_status=502)) as cluster:
+        nginx = Program(upstream="app", on_start=lambda _: set_status(cluster, 200))
+        cluster.registry.push("nginx:2", nginx)
+        await release(cluster, 2, nginx=2)
+        assert images(cluster) == ["app:2"]
+
+
+@long
+async def test_a_refused_page_passes_with_no_compare():
+    async with shop(Program(http_status=404)) as cluster:
+        assert "--no-compare" in await release(cluster, 2, code=1)
+        assert "status 404" in (await cluster.attempt("why shop")).output
+        await release(cluster, 2, "--no-compare")
+        assert images(cluster) == ["app:2"]
+
+
+@long
+async def test_a_new_leader_ends_the_trial():
+    async with shop(BROKEN, managers=3) as cluster:
+        old = only_process(cluster, "shop_app")
+        await release(cluster, 2, "--detach")
+        await until_trial(cluster)
+        await cluster.leader.restart_daemon()
+        await cluster.until(lambda: len(images(cluster)) == 1)
+        assert old in serving(cluster)
+
+
+@long
+@pytest.mark.parametrize("ending", ["app:1", "app:2"])
+async def test_the_other_task_serves_if_one_ends_during_the_trial(ending):
+    async with shop(Program(http_status=404)) as cluster:
+        await release(cluster, 2, "--detach")
+        await until_trial(cluster)
+        next(each for each in cluster.running("shop_app") if each.image == ending).exit(1)
+        await asyncio.sleep(2)
+        assert only_process(cluster, "shop_app") in serving(cluster)
+
+
+@long
+async def test_the_next_release_is_compared_with_the_task_that_works():
+    async with shop(BROKEN) as cluster:
+        cluster.registry.push("app:3", BROKEN)
+        await release(cluster, 2, "--detach")
+        await until_trial(cluster)
+        await output_of(cluster, "service update --image app:3 shop_app", code=1)
+        await cluster.settle()
+        assert images(cluster) == ["app:1"]
+
+
+@long
+@pytest.mark.parametrize("replicas", [1, 4])
+async def test_a_good_release_goes_live_as_soon_as_without_a_trial(replicas):
+    async def virtual_seconds(**update):
+        async with shop(Program(boot_s=1), replicas=replicas) as cluster:
+            await release(cluster, 2, "--detach", replicas=replicas, **update)
+            steps = 0
+            while any(process.image == "app:1" for process in serving(cluster)):
+                await asyncio.sleep(0.01)
+                steps += 1
+            return steps / 100
+
+    without_trial = await virtual_seconds(failure_action="continue")
+    assert await virtual_seconds() == pytest.approx(without_trial, abs=0.02)  # two samples
