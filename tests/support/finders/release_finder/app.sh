@@ -45,6 +45,7 @@ serve() {
     *) address=8000 ;;
     esac
     [ "$KIND" = internal ] && { work & }
+    [ "$KIND" = php ] && ADDRESS=$address exec php-fpm -n -F -R -y /etc/php-fpm.conf
     httpd -f -p $address -h /www
 }
 

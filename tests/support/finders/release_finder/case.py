@@ -5,6 +5,8 @@ from dataclasses import dataclass
 
 ROUTED, PUBLISHED, WORKER, NGINX = KINDS = "routed", "published", "worker", "nginx"
 INTERNAL = "internal"  # a worker that also listens at a port, which Shoal is not told about
+PHP = "php"  # nginx before PHP-FPM; only drawn with `start-first`
+FRONTS = (NGINX, PHP)
 _WEB = (ROUTED, PUBLISHED, NGINX)
 _WITH_ROUTE = (ROUTED, NGINX)
 
@@ -19,7 +21,15 @@ DELAYS = tuple(_DELAY_WEIGHTS)
 _WAITING_SHARE = 0.15  # of all cases
 _WAITING_CHANGES = ("crash", "crash", "one-crash", "styles", "styles", "other-port", "no-port")
 
-_OPTIONS = ("replicas", "volume", "rollback")
+# An app that starts first behind nginx. A change that is named twice is drawn twice as often.
+_FRONT_SHARE = 0.3
+_FRONT_CHANGES = (
+    *("500", "500", "404", "crash", "hang", "wrong-port", "still-500"),
+    *("styles", "styles", "one-crash", "warm-up", "slow-first-page", "repair", "wanted-404"),
+    *("database-fault", "database-outage"),
+)
+
+_OPTIONS = ("replicas", "volume", "rollback", "start-first")
 
 
 @dataclass(frozen=True)
@@ -72,6 +82,9 @@ HEALTHY = {
     "other-port": Change((), ()),  # these two are only drawn with `waiting-boot`
     "no-port": Change((), ()),
     "repair": Change(_WITH_ROUTE, (AT_ONCE,), before="500"),
+    # The pages of both releases fail: for a while, or from the new task's start to the verdict.
+    "database-fault": Change(()),
+    "database-outage": Change((), (SLEEP,)),
 }
 CHANGES = BROKEN | HEALTHY
 
@@ -86,9 +99,10 @@ class Case:
     replicas: bool = False
     volume: bool = False
     rollback: bool = False
+    start_first: bool = False
 
     def __str__(self) -> str:
-        options = [option for option in _OPTIONS if getattr(self, option)]
+        options = [option for option in _OPTIONS if getattr(self, _field(option))]
         return " ".join([self.kind, self.change, self.delay, *options])
 
     @property
@@ -111,7 +125,7 @@ class Case:
 
     @property
     def has_route(self) -> bool:
-        return self.kind in _WITH_ROUTE
+        return self.kind in (ROUTED, *FRONTS)
 
     @property
     def flags(self) -> list[str]:
@@ -150,7 +164,16 @@ def draw(seed: int) -> Case:
     if chance.random() < _WAITING_SHARE:
         name, delay = chance.choice(_WAITING_CHANGES), WAITING_BOOT
         kind = chance.choice([INTERNAL, *_waiting_kinds(name)])
+    if chance.random() < _FRONT_SHARE:
+        kind, name = chance.choice(FRONTS), chance.choice(_FRONT_CHANGES)
+        delays = CHANGES[name].delays
+        [delay] = chance.choices(delays, [_DELAY_WEIGHTS[delay] for delay in delays])
+        options["start_first"] = True
     return Case(kind, name, delay, **options)
+
+
+def _field(option: str) -> str:
+    return option.replace("-", "_")
 
 
 def _waiting_kinds(change: str) -> tuple[str, ...]:
@@ -170,9 +193,15 @@ def parse(text: str) -> Case:
         raise ValueError(f"{text!r}: the change has to be one of {tuple(CHANGES)}")
     change = CHANGES[name]
     is_waiting = delay == WAITING_BOOT and kind in _waiting_kinds(name)
-    if not is_waiting and (kind not in change.kinds or delay not in change.delays):
+    if "start-first" in options:
+        if kind not in FRONTS or name not in _FRONT_CHANGES or delay not in change.delays:
+            raise ValueError(
+                f"{text!r}: start-first needs one of {FRONTS}, of {sorted(set(_FRONT_CHANGES))} "
+                f"and of {change.delays}"
+            )
+    elif not is_waiting and (kind not in change.kinds or delay not in change.delays):
         raise ValueError(
             f"{text!r}: {name} needs one of {change.kinds} and of {change.delays}, or "
             f"{WAITING_BOOT} and one of {_waiting_kinds(name)}"
         )
-    return Case(kind, name, delay, **dict.fromkeys(options, True))
+    return Case(kind, name, delay, **dict.fromkeys(map(_field, options), True))

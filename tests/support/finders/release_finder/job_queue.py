@@ -12,6 +12,7 @@ from tests.support.finders.release_finder.facts import Life
 
 PORT = 7000
 _LONG_POLL_S = 5
+_FAULT_S = 15  # of the database, from the end of the first new task's boot
 
 
 class JobQueue:
@@ -44,7 +45,7 @@ class JobQueue:
             return list(self._lives[release])
 
     def answer(self, release: int, task: str, request: str) -> str:
-        """Answer a request of app.sh."""
+        """Answer a request of app.sh, or of a page."""
         with self._changed:
             starts = self._starts[release]
             match request:
@@ -60,6 +61,10 @@ class JobQueue:
                 case "take":
                     if self._changed.wait_for(lambda: self._jobs, _LONG_POLL_S):
                         return "job"
+                case "database-fault" if self._lives[2]:
+                    return "down" * (time.monotonic() < self._lives[2][0].changed_s + _FAULT_S)
+                case "database-outage" if self._starts[2]:
+                    return "down" * (2 not in self._triggered_releases)
                 case "finish" if self._jobs:
                     self._jobs.popleft().set_result(release)
         return ""

@@ -15,6 +15,8 @@ from tests.support.finders.release_finder.facts import Command, Life, Outcome, V
 _WATCHED_S = 4  # the manual promises 5; the rest is for a task's report of its start
 _NOTICE_S = 10  # a fault that began this long before the command's end is no news to it
 _STARVED_BOOT_S = 16  # a boot that takes twice its time got too little CPU to look like one
+_RETURN_S = 5  # behind a front, visitors are back at the old task by then
+_VISIT_GAP_S = 3  # nothing is known about a longer time between two visits
 _VERDICTS = {0: "ready", 1: "failed", 3: "unverified"}
 
 
@@ -37,6 +39,8 @@ def judge_exit_code(case: Case, command: Command, lives: list[Life]) -> Iterator
 
 
 def _allowed_exit_codes(case: Case, command: Command, lives: list[Life]) -> list[int]:
+    if case.change == "database-outage":
+        return [3]  # it is not to blame, but nothing shows that it works
     if not case.is_broken:
         return [0]
     if case.was_broken:
@@ -66,6 +70,8 @@ def judge_visits(case: Case, command: Command, visits: list[Visit]) -> Iterator[
     failed = [visit for visit in visits if not is_served(case, visit)]
     if failed and _loses_no_request(case):
         yield f"{len(failed)} of {len(visits)} visits failed, the first with: {failed[0]}"
+    if _keeps_old_task(case) and (outage_s := _longest_outage_s(case, visits)) > _RETURN_S:
+        yield f"all pages failed for {outage_s:.1f} s, although the old task works"
     # A worker may still sleep, and a task may still have its one crash before it.
     if case.is_broken or case.kind == WORKER or case.works_first or command.exit_code != 0:
         return
@@ -73,6 +79,25 @@ def judge_visits(case: Case, command: Command, visits: list[Visit]) -> Iterator[
         if visit.began_s > command.ended_s and (visit in failed or visit.release != 2):
             yield f"after exit code 0, a visitor got: {visit}"
             return
+
+
+def _keeps_old_task(case: Case) -> bool:
+    """Return whether the front has a working task to return to, if the new one fails."""
+    fails_anyway = case.was_broken or case.change.startswith("database-")
+    return case.start_first and not (fails_anyway or case.works_first)
+
+
+def _longest_outage_s(case: Case, visits: list[Visit]) -> float:
+    longest_s = 0.0
+    failures: list[float] = []
+    for visit in sorted(visits, key=lambda visit: visit.began_s):
+        has_page = visit.status == case.intended_status(visit.release)
+        if has_page or (failures and visit.began_s - failures[-1] > _VISIT_GAP_S):
+            failures.clear()
+        if not has_page:
+            failures.append(visit.began_s)
+            longest_s = max(longest_s, failures[-1] - failures[0])
+    return longest_s
 
 
 def _loses_no_request(case: Case) -> bool:
@@ -90,8 +115,8 @@ def judge_outcome(case: Case, command: Command, outcome: Outcome) -> Iterator[st
     """Judge what visitors get in the end, and the history."""
     is_rolled_back = case.rollback and command.exit_code == 1
     failed = [visit for visit in outcome.visits if not is_served(case, visit)]
-    if is_rolled_back or not case.is_broken:
-        release = 1 if is_rolled_back else 2
+    if is_rolled_back or not case.is_broken or _keeps_old_task(case):
+        release = 1 if is_rolled_back or case.is_broken else 2
         others = failed + [visit for visit in outcome.visits if visit.release != release]
         if others:
             yield f"release {release} should serve, but a visitor gets: {others[0]}"
@@ -130,6 +155,8 @@ def judge_why(case: Case, command: Command, outcome: Outcome, why: Command) -> I
 
 def may_why_take_time(case: Case, command: Command) -> bool:
     """Return whether a request for the first page can miss the fault, which counts then show."""
+    if case.change == "database-outage":
+        return True  # it has only just ended, so the counts still have its errors
     if not case.is_broken or (case.rollback and command.exit_code == 1):
         return False
     return case.replicas or case.change == "broken-checkout"

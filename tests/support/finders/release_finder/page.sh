@@ -14,6 +14,11 @@ seconds_since_first_request() {
     echo $(($(date +%s) - $(stat -c %Y /tmp/first)))
 }
 
+is_database_down() {
+    [ "$(echo "$STACK $RELEASE page $DATABASE" | nc "$QUEUE" "$QUEUE_PORT")" = down ]
+}
+
+[ "$DATABASE" ] && is_database_down && answer 500
 [ -e /tmp/changed ] || answer 200
 case $BEHAVIOUR:$REQUEST_URI in
 400:* | 403:* | 404:* | 500:*) [ "$REQUEST_METHOD" = HEAD ] || answer "$BEHAVIOUR" ;;

@@ -8,11 +8,13 @@ from typing import Any
 
 from lab import images, stand_ins
 from lab.cluster import Cluster
+from lab.namespaces import LabError
 from tests.support.finders.release_finder import job_queue
 from tests.support.finders.release_finder.case import (
     AT_ONCE,
     CHANGES,
-    NGINX,
+    FRONTS,
+    PHP,
     PUBLISHED,
     ROUTED,
     TRIGGER,
@@ -25,6 +27,21 @@ _IMAGE = "release-finder:1"
 _PORT = 8000
 _NETWORK = "sites"  # one for all stacks: nodes make and remove networks one at a time
 _NGINX_SITE = "server { listen 8000; access_log off; location / { proxy_pass http://%s:8000; } }"
+_PHP_SITE = (
+    "server { listen 8000; access_log off; location / { fastcgi_pass %s:8000; "
+    "fastcgi_param SCRIPT_FILENAME /www/page.php; fastcgi_param REQUEST_URI $$request_uri; "
+    "fastcgi_param REQUEST_METHOD $$request_method; } }"
+)
+_PHP_IMAGE = "release-finder-php:1"
+_PHP_SETTINGS = b"""[global]
+error_log = /proc/self/fd/2
+[www]
+user = root
+listen = 0.0.0.0:${ADDRESS}
+clear_env = no
+pm = ondemand
+pm.max_children = 50
+"""
 _NGINX_START = "echo '%s' >/etc/nginx/conf.d/site.conf; exec nginx -g 'daemon off;'"
 _BEHAVIOURS = {
     "same-403": "403",
@@ -35,10 +52,10 @@ _BEHAVIOURS = {
 }
 
 
-def prepare_lab(cluster: Cluster) -> None:
+def prepare_lab(cluster: Cluster, *, with_php: bool) -> None:
     """Create the network, and load the images that the stacks need."""
     cluster.machines[0].api.post("/networks/create", {"Name": _NETWORK, "Driver": "overlay"})
-    programs = {"bin/app": "app.sh", "www/cgi-bin/index.cgi": "page.sh"}
+    programs = {"bin/app": "app.sh", "www/cgi-bin/index.cgi": "page.sh", "www/page.php": "page.php"}
     files = {
         path: images.File(Path(__file__).with_name(source).read_bytes(), 0o755)
         for path, source in programs.items()
@@ -46,6 +63,26 @@ def prepare_lab(cluster: Cluster) -> None:
     layers = [images.base_layer(), images.layer(files, ("www/assets",))]
     app = images.archive(cluster.directory / "app.tar", _IMAGE, layers, {"Cmd": ["/bin/app"]})
     cluster.load(app, stand_ins.cached(stand_ins.nginx(), stand_ins.cache_directory()))
+    if with_php:
+        cluster.load(stand_ins.cached(_php_recipe(files), stand_ins.cache_directory()))
+
+
+def _php_recipe(files: dict[str, images.File]) -> stand_ins.Recipe:
+    program = max(Path("/usr/sbin").glob("php-fpm*"), default=None)
+    if program is None:
+        raise LabError("these cases need PHP-FPM: apt-get install php-fpm")
+    own_files = {
+        "bin/php-fpm": images.File(link=str(program)),
+        "etc/php-fpm.conf": images.File(_PHP_SETTINGS),
+    }
+    return stand_ins.Recipe(
+        name=_PHP_IMAGE,
+        programs=[program],
+        data=[Path("/usr/share/zoneinfo/UTC")],
+        written=files | own_files,
+        directories=("www/assets",),
+        config={"Cmd": ["/bin/app"]},
+    )
 
 
 @dataclass(frozen=True)
@@ -81,8 +118,10 @@ class Stack:
             app["deploy"]["labels"] = self._route_labels(release)
         if case.kind == PUBLISHED:
             app["ports"] = [f"{self.public_port}:{_PORT}"]
-        if case.kind == NGINX:
-            site = _NGINX_SITE % f"{self.name}_app"
+        if case.start_first:
+            app["deploy"]["update_config"] = {"order": "start-first"}
+        if case.kind in FRONTS:
+            site = (_PHP_SITE if case.kind == PHP else _NGINX_SITE) % f"{self.name}_app"
             file["services"]["web"] = {
                 "image": stand_ins.nginx().name,
                 "command": ["sh", "-c", _NGINX_START % site],
@@ -97,7 +136,7 @@ class Stack:
         if self.case.change == "wrong-route":
             release = 1
         app: dict[str, Any] = {
-            "image": _IMAGE,
+            "image": _PHP_IMAGE if self.case.kind == PHP else _IMAGE,
             "restart": "unless-stopped",
             "environment": self._environment(release),
             "deploy": {"replicas": 1 + self.case.replicas},
@@ -126,6 +165,7 @@ class Stack:
             "BEHAVIOUR": behaviour,
             "DELAY": delay,
             "WORKS_FIRST": "yes" if works_first else "",
+            "DATABASE": case.change if case.change.startswith("database-") else "",
             "QUEUE": self.queue_address,
             "QUEUE_PORT": str(job_queue.PORT),
             "STYLESHEET": f"/assets/application-{digest}.css",  # as Rails names it
