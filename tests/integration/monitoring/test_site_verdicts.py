@@ -53,6 +53,9 @@ CASES = [
     "nginx wanted-404 at-once",
     "routed insist-on-404 at-once",
     "internal other-port waiting-boot",
+    # Checked through the front
+    "nginx 500 at-once start-first",
+    "nginx database-fault at-once replicas rollback start-first",
 ]
 
 
