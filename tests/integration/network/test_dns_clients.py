@@ -135,7 +135,8 @@ def test_containers_find_their_own_stack_and_follow_the_machine(site: Site) -> N
     db = {"image": "busybox", "command": "sleep 999", "networks": ["shared"], "stop_signal": "KILL"}
     nginx = "/usr/sbin/nginx -e stderr -c /test/nginx.conf -g 'daemon off;'"
     web = db | {"command": nginx, "volumes": site.mounts}
-    for stack, services in (("blog", {"db": db}), ("shop", {"db": db, "web": web})):
+    named = db | {"container_name": "blog-pg"}
+    for stack, services in (("blog", {"db": named}), ("shop", {"db": db, "web": web})):
         path = site.directory / "stack.json"
         networks = {"shared": {"external": True}}
         path.write_text(json.dumps({"services": services, "networks": networks}))
@@ -148,6 +149,7 @@ def test_containers_find_their_own_stack_and_follow_the_machine(site: Site) -> N
     (task,) = (one["Id"] for one in api.get("/containers/json") if "shop_web" in one["Names"][0])
     wait_until(lambda: site.resolve(task, "wiki.corp.test", "nginx") == [IN_CORP], "nginx runs", 60)
     assert site.resolve(task, "db", *CLIENTS) == [site.vip("shop_db")] * 4
+    assert site.resolve(task, "blog-pg", "nginx") == [site.vip("blog_db")]
     assert site.resolve(task, "wiki", *CLIENTS) == [IN_CORP, set(), IN_CORP, set()]
 
     libraries = ("glibc", "musl", "go")
