@@ -29,7 +29,7 @@ from cli.client.retry import NOTICE_S
 from cli.output import format as fmt
 from cli.output.fit_table import strip_internal_registry
 from cli.output.sanitize_terminal import print_wrapped
-from cli.waiting.failure_logs import log_excerpts
+from cli.waiting.failure_logs import failed_task_excerpts, log_excerpts
 from cli.waiting.manager_retry import INTERRUPTIONS, ask_leader, follow_leader
 from cli.waiting.service_progress import explain_interruption, read_reports
 from cli.waiting.stack_progress import (
@@ -341,9 +341,11 @@ def deployment_error(
         CliError, OSError, MalformedResponse
     ):  # the task may be deleted by now
         if id := deployment["FailedTask"]:
-            lines += log_excerpts(client, [client.get(f"/tasks/{id}")])
+            fronts = _route_suspects(client, stack, deployment, changed=set())
+            lines += failed_task_excerpts(client, client.get(f"/tasks/{id}"), fronts)
         elif verb == "failed" and all(one["IsReady"] for one in deployment["Services"]):
-            lines += log_excerpts(client, _route_suspects(client, stack, deployment))
+            changed = {one["Name"] for one in deployment["Services"] if one["IsChanged"]}
+            lines += log_excerpts(client, _route_suspects(client, stack, deployment, changed))
     if deployment["State"] == "failed" and not deployment["RolledBackBy"]:
         lines += describe_service_states(deployment)
         is_back = is_automatic or _has_rolled_itself_back(deployment)
@@ -353,12 +355,13 @@ def deployment_error(
     return ServicesNotReady("\n".join(map(fmt.replace_control_chars, lines)), VerdictState.FAILED)
 
 
-def _route_suspects(client: Client, stack: str, deployment: Deployment) -> Iterator[Task]:
+def _route_suspects(
+    client: Client, stack: str, deployment: Deployment, changed: set[str]
+) -> Iterator[Task]:
     """Yield the newest task of each changed service, and then those of other routed ones.
 
     The errors of php-fpm, for example, are often in the log of the nginx in front of it.
     """
-    changed = {one["Name"] for one in deployment["Services"] if one["IsChanged"]}
     services = client.get("/services", filters={"label": [f"{STACK}={stack}"]})
     routed = {one["Spec"]["Name"] for one in services if ROUTE in one["Spec"]["Labels"]}
     at = dt.datetime.fromisoformat

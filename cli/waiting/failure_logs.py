@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from cli.client.client import Client
+from cli.client.errors import CliError, MalformedResponse
 from cli.output import format as fmt
 from cli.output.read_only_advice import read_only_remedy
 from cli.output.service_logs import tail_task_log
@@ -28,16 +30,35 @@ def log_excerpts(client: Client, suspects: Iterable[Task]) -> list[str]:
     """Return lines from the logs of those `suspects` that show errors, or else from the first."""
     logs = []
     failing = []
-    for task in suspects:
-        if not task["Status"].get("ContainerStatus"):
-            continue
-        if log := tail_task_log(client, task, _LINES_READ):
-            logs.append((task, log))
+    for task, log in _read_logs(client, suspects):
+        logs.append((task, log))
         if _error_lines(log):
             failing.append((task, log))
         if len(failing) == _LOGS_MAX:
             break
-    shown = failing or logs[:1]
+    return _excerpts(failing or logs[:1])
+
+
+def failed_task_excerpts(client: Client, task: Task, fronts: Iterable[Task]) -> list[str]:
+    """Return lines from the log of `task`. If it has not crashed, a front may have its errors."""
+    shown = list(_read_logs(client, [task]))
+    is_explained = any(_error_lines(log) for _, log in shown)
+    if not is_explained and task["Status"]["State"] in ("running", "shutdown"):
+        with contextlib.suppress(CliError, OSError, MalformedResponse):  # its own log still helps
+            for front, log in _read_logs(client, fronts):
+                if _error_lines(log):
+                    return _excerpts([*shown, (front, log)])
+    return _excerpts(shown)
+
+
+def _read_logs(client: Client, tasks: Iterable[Task]) -> Iterator[tuple[Task, list[str]]]:
+    for task in tasks:
+        has_container = bool(task["Status"].get("ContainerStatus"))
+        if has_container and (log := tail_task_log(client, task, _LINES_READ)):
+            yield task, log
+
+
+def _excerpts(shown: Sequence[tuple[Task, list[str]]]) -> list[str]:
     return [line for task, log in shown for line in _excerpt(task, log, _ROWS // len(shown))]
 
 
@@ -65,7 +86,9 @@ def shorten_log(log: Sequence[str], rows: int) -> list[str]:
     if _without_numbers(log[errors[0]]) != _without_numbers(log[center]):
         chosen.add(errors[0])
     # What follows an error is often the log of other requests, so it gets less room.
-    for index in sorted(range(len(log)), key=lambda at: max(center - at, 3 * (at - center))):
+    nearest = sorted(range(len(log)), key=lambda at: max(center - at, 3 * (at - center)))
+    ending = range(len(log))[-(rows // 4) :]  # a program may end with words that name no error
+    for index in (*reversed(ending), *nearest):
         if sum(len(log[at]) // _COLUMNS + 1 for at in chosen | {index}) > rows:
             break
         chosen.add(index)

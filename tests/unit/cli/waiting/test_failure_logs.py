@@ -2,7 +2,7 @@
 
 import pytest
 
-from cli.waiting.failure_logs import log_excerpts
+from cli.waiting.failure_logs import failed_task_excerpts, log_excerpts
 
 REQUESTS = [f'10.0.0.{number} "GET /health HTTP/1.1" 200' for number in range(30)]
 FRAMES = [f'  File "middleware/errors.py", line {number}' for number in range(40)]
@@ -42,6 +42,19 @@ def test_two_logs_with_errors_share_the_screen(excerpts):
     lines = excerpts(api=TRACEBACK, nginx=["[error] PHP Fatal error: " + "x" * 250] * 40)
     assert "Last log lines of task nginx.1.x:" in lines
     assert sum(len(line) // 100 + 1 for line in lines) <= 18
+
+
+@pytest.mark.usefixtures("excerpts")
+@pytest.mark.parametrize(
+    ("state", "log", "has_front"),
+    [("shutdown", REQUESTS, True), ("shutdown", TRACEBACK, False), ("failed", REQUESTS, False)],
+)
+def test_a_front_is_asked_only_if_nothing_else_explains_the_failure(state, log, has_front):
+    status = {"State": state, "ContainerStatus": {"ContainerID": "c"}}
+    front = {"ID": "nginx", "Status": status, "Log": ["PHP Fatal error"]}
+    lines = failed_task_excerpts(None, {"ID": "php", "Status": status, "Log": log}, [front])
+    assert lines[0] == "Last log lines of task php:"
+    assert ("  PHP Fatal error" in lines) == has_front
 
 
 def test_without_any_error_the_first_log_is_shown(excerpts):
