@@ -100,7 +100,7 @@ def _outage_summary(view: View, down: Problem, members: Sequence[Problem]) -> Pr
     is_manager = any(problem.kind == "cluster" for problem in members)
     if is_manager and not _advises(Remedy(down.remedy_parts), "node", "demote"):
         demote = command("node", "demote", unique_name_or_id(view, down.id))
-        ways.append("promote another node in its place, after: " + demote)
+        ways.append("to replace it only as a manager, promote another node after: " + demote)
     ways += _details(members)
     node = view.get(Node, down.id)
     assert node is not None

@@ -59,8 +59,12 @@ def only_shows(words: Words) -> bool:
 
 
 def ways_of_problems(problems: Sequence[Mapping[str, Any]]) -> Iterator[Way]:
-    """Yield the ways in the order in which `why` prints them."""
-    for problem in problems:
+    """Yield the ways in the order in which `why` prints them.
+
+    A summary refers to its entries for more choices, so these follow it.
+    """
+    shown = (each for entry in problems for each in (entry.get("Summary"), entry) if each)
+    for problem in shown:
         ways: list[list[Mapping[str, Any]]] = [[]]
         for part in problem.get("RemedyParts", ()):
             if part.get("Separates") or part["Text"].startswith(". If "):
