@@ -194,7 +194,7 @@ VISIBLE: dict[type[Struct], FieldPermissions] = {kind: WRITTEN[kind] for kind in
         "network_id network_name addresses mac aliases encrypted internal", "options config"
     ),
     network.Network: FieldPermissions(
-        f"{_OBJECT} spec vni ipam pending_delete", "allocation_error"
+        f"{_OBJECT} spec vni ipam pending_delete", "allocation_error container_names"
     ),
     network.NetworkSpec: FieldPermissions(
         "name labels driver scope internal attachable ingress config_only config_from enable_ipv4"
