@@ -18,6 +18,7 @@ from node.host.host_change_watcher import HostChangeWatcher, MachineFactKind
 from node.host.node_description import boot_id
 from worker.background_tasks import BackgroundTasks
 from worker.builder.build_service import BuildService
+from worker.engine import stop_order
 from worker.engine.config.oci_runtimes import OciRuntimes
 from worker.engine.engine import Engine
 from worker.engine.logs.task_log_archive import LogArchive
@@ -194,8 +195,12 @@ class Worker:
         cluster's networks. Raises Unavailable at the end if a container could not be removed or
         disconnected.
         """
-        stops = [self.engine.stop(one.id) for one in self.engine.list(all=True) if one.task_id]
-        await asyncio.gather(*stops, return_exceptions=True)  # the removal kills what still runs
+
+        async def stop(container: Container) -> None:
+            with contextlib.suppress(ShoalError, OSError):  # the removal kills what still runs
+                await self.engine.stop(container.id)
+
+        await stop_order.stop_all([one for one in self.engine.list(all=True) if one.task_id], stop)
         failed = []
         for container in self.engine.list(all=True):
             try:

@@ -9,7 +9,14 @@ import msgspec
 
 from cli.client.client import Client
 from cli.client.errors import CliError, ignore_not_found
-from common.compose import docker_socket, merging, no_network, traefik_labels, yaml_document
+from common.compose import (
+    docker_socket,
+    merging,
+    no_network,
+    shared_networks,
+    traefik_labels,
+    yaml_document,
+)
 from common.compose.container_spec import Spec
 from common.compose.error_collector import ComposeProblems
 from common.compose.project import Project
@@ -94,6 +101,7 @@ def translate_compose_keys(
     users = docker_socket.replace_docker_socket(stack, granted, socket_node)
     docker_socket.make_bridges_attachable(stack, project, deployed)
     no_network.isolate_services(stack, project, deployed)
+    shared_networks.attach_sidecars(stack, project, deployed)
     traefik_labels.add_notes(stack, project)
     if socket_node and not users:
         raise CliError("--docker-socket: no service mounts /var/run/docker.sock; leave it out")

@@ -55,6 +55,7 @@ def _remove_results(service: Spec, wanted: Spec) -> None:
     """Remove what the leader has filled in, and has to fill in again."""
     container = container_spec(service)
     container.pop("APISocket", None)
+    container.pop("NetworkOf", None)
     container.pop("RestrictedImage", None)
     for secret in container.get("Secrets") or ():
         secret["SecretID"] = ""

@@ -40,6 +40,12 @@ def _with_alias(network: Any, alias: str) -> Any:
     return network
 
 
+def network_owner(service: Section) -> str:
+    """Return the key of the service in `network_mode: service:NAME`, or ""."""
+    kind, _, name = service.get_string("network_mode").partition(":")
+    return name.replace(".", "-") if kind == "service" else ""
+
+
 def hostname_and_link_aliases(sections: Mapping[str, Section]) -> dict[str, list[str]]:
     """Return the names that `hostname` and `links` give to each service.
 

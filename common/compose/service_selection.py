@@ -10,6 +10,7 @@ from common.compose.error_collector import ComposeProblems
 from common.compose.merging import Tree
 from common.compose.project import Project, active_services
 from common.compose.section_reader import Section
+from common.compose.service_names import network_owner
 from common.errors import Invalid
 
 
@@ -52,6 +53,7 @@ def select_services(
 
 def _dependencies(service: Section) -> Iterator[str]:
     yield from service.sections("depends_on")
+    yield network_owner(service)
     for link in service.get_strings("links"):
         yield link.partition(":")[0].replace(".", "-")
 

@@ -27,10 +27,12 @@ _KEYS = {
     "Resources": "deploy.resources", "RestartPolicy": "restart", "Placement": "deploy.placement",
     "UpdateConfig": "deploy.update_config", "RollbackConfig": "deploy.rollback_config",
     "Mode": "deploy.mode", "APISocket": f"label {extension_labels.API}",
+    "NetworkOf": "network_mode",
 }  # fmt: skip
 _KEYS_OF_LABELS = {
     extension_labels.DEPENDS_ON: "depends_on",
     extension_labels.DEVICES: "devices",
+    extension_labels.NETWORK_OF: "network_mode",
     extension_labels.SOURCES: "build",
     stack_labels.RESTART_WITH: "depends_on",
     stack_labels.CONTAINER_NAME: "container_name",

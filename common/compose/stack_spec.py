@@ -10,11 +10,12 @@ from common.compose.error_collector import ComposeProblems, Keys
 from common.compose.non_string_keys import is_number_or_bool_key
 from common.compose.project import Project, active_services, display_path, evaluate_env
 from common.compose.section_reader import Section
-from common.compose.service_names import hostname_and_link_aliases
+from common.compose.service_names import hostname_and_link_aliases, network_owner
+from common.compose.shared_networks import attach_sidecars
 from common.compose.stack_labels import CONTAINER_NAME
 from common.compose.start_order import start_order
 from common.compose.subnet_size import subnet_size_error
-from common.compose.swarm_ignored_keys import translate_keys
+from common.compose.swarm_ignored_keys import DeployedStack, translate_keys
 from common.compose.yaml_document import unset_variable_hint
 from common.errors import Invalid
 from common.model import extension_labels
@@ -42,6 +43,7 @@ def convert_stack(project: Project, name: str, profiles: Iterable[str] = ()) -> 
     """Return the stack `name`, with containers as under Compose. Raises Invalid."""
     spec, _ = convert_stack_and_builds(project, name, profiles)
     translate_keys(spec, project, ("shm_size", "entrypoint", "hostname"))
+    attach_sidecars(spec, project, DeployedStack())
     return spec
 
 
@@ -325,7 +327,8 @@ class _Stack:
 
     def _attachments(self, name: str, section: Section) -> list[Spec]:
         """Return the networks of a service, with its aliases on each network."""
-        mode = section.get_string("network_mode")
+        # Sidecars lose these networks in shared_networks.py.
+        mode = "" if network_owner(section) else section.get_string("network_mode")
         if mode and section.get_raw("networks") is not None:
             section.add_note("network_mode", f"{mode} is left out: the service has networks")
         elif mode in _NODE_NETWORKS[:2]:

@@ -7,6 +7,7 @@ values. `manager/specs/extensions.py` reads the labels of services.
 
 PREFIX = "shoal."
 DEPENDS_ON = "shoal.depends_on"
+NETWORK_OF = "shoal.network_of"  # see common/model/sidecars.py
 LOSS_GRACE = "shoal.loss_grace"
 AUTOSCALE = "shoal.autoscale"
 AUTOSCALE_CPU = "shoal.autoscale.cpu"

@@ -161,6 +161,7 @@ class ContainerSpec(Model, frozen=True, kw_only=True):
     # Set by the managers if a role for some stacks has chosen the image. Then a node's copy of a
     # private image is used only if the stack has proved its right to it.
     restricted_image: bool = False
+    network_of: str = ""  # set by the label shoal.network_of
 
     @property
     def required_privileges(self) -> frozenset[str]:
@@ -428,6 +429,7 @@ class Task(Object, frozen=True, kw_only=True):
     has_stale_dump: bool = False  # see manager/volume_rules/stale_dumps.py
     is_standby: bool = False  # it gets no new connections; see manager/orchestrator/front_trials.py
     front_error: str = ""  # why it has failed its trial
+    network_task_id: str = ""  # the task in whose network namespace this sidecar runs
     is_preview: bool = False  # its stack expires; set only in the copy that its node gets
 
     @property

@@ -16,7 +16,7 @@ from common.model.access_control import AccessRole, Caller, ImageAccessUnverifie
 from common.model.base import Annotations, Object
 from common.model.caller_context import non_admin_caller
 from common.model.deployment import Deployment
-from common.model.extension_labels import APART, BACKUP_BEFORE, BACKUP_BY, BACKUP_OF, STACK
+from common.model.extension_labels import APART, BACKUP_BEFORE, BACKUP_BY, BACKUP_OF, RUN_OF, STACK
 from common.model.network import Network, NetworkSpec
 from common.model.secret import Config, Secret
 from common.model.service import RouteMaintenance, Service, ServiceSpec
@@ -27,6 +27,7 @@ from manager.access import label_references, reserved_names, spec_allow_list
 from manager.access.label_references import LabelReference
 from manager.access.reference_checks import ReferenceChecker
 from manager.access.stack_ownership import admin_only_error, object_stack
+from manager.queries import sidecars
 from manager.queries.backup_job_template import find_backup_template
 from manager.queries.stacks import StackObject, is_being_removed, undeleted_objects
 from manager.queries.visibility import is_visible
@@ -65,6 +66,8 @@ def authorize_changes(before: View, after: View, events: Iterable[Event], caller
             _check_is_new_run(old, new, caller)
         if new is not None:
             _check_content(references, old, new, caller)
+        if isinstance(new, Service):
+            _check_network_owner(references, before, after, new, caller)
         _check_is_not_held(held, old, new, caller)
         if isinstance(old, Service) and isinstance(new, Service):
             _check_succession(references, after, old, new, caller)
@@ -222,6 +225,20 @@ def _check_content(
         # Also for new labels, by which a driver may choose what it returns.
         for found in spec_allow_list.secret_or_config_violations(new.spec):
             raise admin_only_error(caller, f"use {found} for {what} {name}")
+
+
+def _check_network_owner(
+    references: ReferenceChecker, before: View, after: View, service: Service, caller: Caller
+) -> None:
+    """Raise Forbidden if a new sidecar would get into a service with rights from an admin."""
+    owner = sidecars.owner_of(after, service.spec)
+    if owner is None or service.pending_delete:
+        return
+    name = service.spec.labels.get(RUN_OF, service.spec.name)
+    is_known = any(one.spec.name == name for one in sidecars.sidecars_of(before, owner.spec))
+    if not is_known and not _could_deploy(references, after, owner, caller):
+        what = f"use the network of service {owner.spec.name}, which has rights from an admin"
+        raise admin_only_error(caller, what, f"ask one to deploy {name} once")
 
 
 def _check_is_not_held(

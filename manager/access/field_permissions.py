@@ -65,7 +65,7 @@ WRITTEN: dict[type[Struct], FieldPermissions] = {
         "image labels command args hostname env dir user groups privileges init tty open_stdin"
         " read_only mounts stop_signal stop_grace_period healthcheck hosts dns_config secrets"
         " configs isolation sysctls capability_add capability_drop ulimits oom_score_adj"
-        " api_socket restricted_image",
+        " api_socket restricted_image network_of",
         "devices privileged",
     ),
     task.HealthConfig: FieldPermissions(
@@ -174,13 +174,13 @@ VISIBLE: dict[type[Struct], FieldPermissions] = {kind: WRITTEN[kind] for kind in
         "command args hostname env dir user groups privileges init tty open_stdin read_only mounts"
         " stop_signal stop_grace_period healthcheck hosts dns_config secrets configs isolation"
         " sysctls capability_add capability_drop ulimits oom_score_adj devices privileged"
-        " api_socket restricted_image",
+        " api_socket restricted_image network_of",
     ),
     task.Task: FieldPermissions(
         f"{_OBJECT} name labels spec service_id slot node_id service_annotations status"
         " desired_state spec_version job_iteration networks_attachments ports leaving start_after",
         "assigned_generic_resources volumes waits_for new_directories health_rule stops_first"
-        " is_standby front_error"
+        " is_standby front_error network_task_id"
         " awaited_ports keeps_volumes has_stale_dump is_preview was_stopped resumes",
     ),
     task.TaskStatus: FieldPermissions(

@@ -23,7 +23,7 @@ _SETTINGS = frozenset({
     labels.SCHEDULE_HISTORY, labels.NEAR, labels.NEAR_PREFERRED, labels.APART,
     labels.APART_PREFERRED, labels.STRATEGY, labels.PUBLISH_AT, labels.ROUTE,
     labels.REBALANCE, labels.VOLUMES, labels.BACKUP, labels.BACKUP_BY, labels.BACKUP_PAUSE,
-    labels.BACKUP_EVERY,
+    labels.BACKUP_EVERY, labels.NETWORK_OF,
     labels.SOURCES, labels.API, labels.API_STACKS, labels.OPEN_TO, labels.TIME_LIMIT, labels.RUN_OF,
     *route_options.LABELS,
     labels.VOLUMES_WITH, labels.STATEFUL, labels.DATA_VERSION, labels.REPLICATED,

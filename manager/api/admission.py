@@ -33,6 +33,7 @@ from manager.queries.lookup import NotFoundWithSuggestion, find_network
 from manager.routes import proxy_service, validation
 from manager.specs import defaults, extensions, revisions
 from manager.specs.normalize import normalize_like_swarm
+from manager.store.node_version_checks import check_manager_releases
 from manager.store.store import Tx, View
 from manager.volume_rules.sibling_services import label_sibling_services
 
@@ -127,6 +128,8 @@ def resolve_spec(view: Tx, spec: ServiceSpec, service_id: str = "") -> ServiceSp
     old = view.get(Service, service_id)
     validation.check_publish_label(spec, _earlier_specs(view, spec, service_id))
     validation.check_secrets_visible(view, spec, old)
+    if extension_labels.NETWORK_OF in spec.labels:
+        check_manager_releases(view, "sidecars")
     spec = secret_versions.with_current_versions(view, spec, service_id)
     spec = restricted_images.mark_restricted_image(view, spec, old)
     wanted = spec.task_template.networks or spec.networks
@@ -202,6 +205,7 @@ def _with_rights(spec: ServiceSpec) -> ContainerSpec | None:
         container,
         devices=found.devices,
         privileged=found.privileged,
+        network_of=found.network_of,
         api_socket=extension_labels.API in spec.labels,
         isolation=container.isolation or "default",
     )

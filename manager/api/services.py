@@ -34,7 +34,7 @@ from common.model.task import (
 )
 from manager.access.authorization import authorize_new_names
 from manager.access.label_permissions import without_sources
-from manager.api import admission, ingress_network, service_warnings
+from manager.api import admission, ingress_network, service_warnings, sidecar_checks
 from manager.api.list_filters import Filters, Test, apply_filters, parse_filter_choice
 from manager.audit.storage import current_author
 from manager.deployments import data_losses, version_changes, volume_renewal
@@ -163,7 +163,9 @@ class Services:
 
         def write(tx: Tx) -> None:
             authorize_new_names(tx, [(Service, spec)])
-            check_no_conflicts(tx, store_new_service(tx, id, spec, self._clock.now(), auth))
+            created = store_new_service(tx, id, spec, self._clock.now(), auth)
+            check_no_conflicts(tx, created)
+            sidecar_checks.check_pairs(tx, created)
 
         return id, write
 
@@ -232,6 +234,7 @@ class Services:
             else:
                 changed = store_service_update(tx, service, spec, now, auth, auth_from)
             check_no_conflicts(tx, changed)
+            sidecar_checks.check_pairs(tx, changed)
             return service.id
 
         return write

@@ -33,7 +33,7 @@ from common.model.stack import Stack, StackObjectChange, StackSpec
 from common.model.stack_inputs import StackInputs
 from common.model.stack_run import is_one_off_run
 from manager.access.authorization import authorize_new_names
-from manager.api import admission, networks, services, stack_variables, validate
+from manager.api import admission, networks, services, sidecar_checks, stack_variables, validate
 from manager.api.list_filters import Filters, Test, apply_filters
 from manager.api.secrets import K, S, SecretsAndConfigs
 from manager.api.viewable_source import viewable_source
@@ -373,6 +373,7 @@ class Stacks:
             old, auth = before.get(each.name.lower()), spec.credentials.get(each.name)
             pairs.append((put_service(tx, self._ids, each, old, now, auth), old))
         service_conflicts.check_no_conflicts(tx, *(service for service, _ in pairs))
+        sidecar_checks.check_pairs(tx, *(service for service, _ in pairs))
         return [_part(service, "" if old else "create", old) for service, old in pairs]
 
     def store_compose_file(self, tx: Tx, spec: StackSpec) -> None:

@@ -30,7 +30,7 @@ from common.model.task import (
 )
 from common.model.task_template import build_template_context, expand_mount_source
 from common.volumes import service_kind
-from manager.queries import visibility
+from manager.queries import sidecars, visibility
 from manager.queries.lookup import not_found
 from manager.queries.nodes import (
     constraints_allow,
@@ -48,7 +48,14 @@ _QUOTED = r'"(?:[^"\\]|\\.)*+"?|`[^`]*+`?'
 _ACTION = re.compile(r"\{\{.*?(?:\}\}|\Z)", re.DOTALL)
 _IDENTITY = re.compile(_QUOTED + r"|(?<![\w)])\$?\.Service\.(Name|ID)\b")
 # Other labels could give the job requests, schedules, backups or dependencies.
-_LABELS = (labels.STACK, labels.DEVICES, labels.PRIVILEGED, labels.API, labels.API_STACKS)
+_LABELS = (
+    labels.STACK,
+    labels.DEVICES,
+    labels.PRIVILEGED,
+    labels.API,
+    labels.API_STACKS,
+    labels.NETWORK_OF,
+)
 
 
 def find_stack_service(view: View, stack: str, name: str) -> Service:
@@ -69,9 +76,12 @@ def build_job_spec(view: View, service: Service, config: RunConfig, id: str) -> 
     if task.container_spec is None:
         raise NotSupported(f"service {service.spec.name} has no containers")
     own = task.container_spec
+    if own.network_of:
+        _check_owner_runs(view, service, own.network_of)
     nodes = _nodes(view, service)
     if local_volumes.has_local_data(task):
-        nodes = nodes[:1]
+        beside = sidecars.network_task(view, sidecars.owner_of(view, service.spec))
+        nodes = [node for node in nodes if beside and node.id == beside.node_id] or nodes[:1]
         own = replace(own, mounts=_filled(service, nodes[0], id))
     container = _container(_named_as(service, own), config)
     _check_not_twice(view, service, container, nodes)
@@ -103,6 +113,15 @@ def build_job_spec(view: View, service: Service, config: RunConfig, id: str) -> 
             log_driver=LogDriver(name="none"),
         ),
     )
+
+
+def _check_owner_runs(view: View, service: Service, key: str) -> None:
+    owner = sidecars.owner_of(view, service.spec)
+    if owner is None or owner.stopped_at is not None or not defaults.replicas(owner.spec):
+        raise Conflict(
+            f"service {service.spec.name} uses the network of {key}, which does not run; "
+            "start that service first"
+        )
 
 
 def _named_as(service: Service, own: ContainerSpec) -> ContainerSpec:

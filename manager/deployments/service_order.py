@@ -11,6 +11,7 @@ from graphlib import TopologicalSorter
 from msgspec.structs import replace
 
 from common.model import proxy_network
+from common.model.extension_labels import NETWORK_OF, STACK
 from common.model.service import GlobalJob, ReplicatedJob, Service, ServiceMode, ServiceSpec
 from common.model.task import RestartPolicy
 from manager.deployments.contents import spec_image
@@ -76,10 +77,16 @@ def prerequisites(
     # What the tasks of a service that has not started wait for anyway (`shoal.depends_on`)
     gates: dict[str, set[str]] = {}
     declared = _edges(specs)
+    # A sidecar gets its spec with its owner, whose new task may wait for the sidecar's port.
+    owners = {
+        spec.name: f"{spec.labels.get(STACK)}_{spec.labels[NETWORK_OF]}"
+        for spec in specs
+        if NETWORK_OF in spec.labels and not spec.mode.is_job
+    }
     for name in TopologicalSorter(edges).static_order():
         nearest[name], gates[name] = set(), set()
         for other, condition in edges[name].items():
-            is_awaited = other in changed and other in started
+            is_awaited = other in changed and other in started and other != owners.get(name)
             if other in runs:
                 is_awaited = condition == _COMPLETED
             nearest[name] |= {other} if is_awaited else nearest[other]

@@ -21,6 +21,7 @@ from manager.diagnosis import (
     cluster_volume_advice,
     constraint_advice,
     resource_advice,
+    sidecar_advice,
     volume_problems,
 )
 from manager.diagnosis.advice import (
@@ -64,6 +65,9 @@ def explain_unscheduled(
         return Advice((), ("see what the nodes lack: " + command("why", service.spec.name),))
     if task.id and (problem := volume_problems.check_waiting_task(view, service, task)):
         return Advice(problem.reasons, split_alternatives(Remedy(problem.remedy_parts)))
+    beside = sidecar_advice.owner_node(view, task)
+    if beside and (advice := sidecar_advice.explain_separation(view, service, task, beside)):
+        return advice
     located = homes.locate_all(view, service, task.slot, task.spec)
     home = next((location for location in located if location.node_id), None)
     if (
@@ -74,7 +78,7 @@ def explain_unscheduled(
         home = None
     files_on = view.get(Node, home.node_id) if home else _node_with_files(view, task)
     among = [t.node_id for t in tasks if t.node_id] or ([files_on.id] if files_on else [])
-    refusals = survey.evaluate_nodes(task, among)
+    refusals = survey.evaluate_nodes(task, [beside.id] if beside else among)
     # Nobody can start a node whose machine has joined again.
     present = [r for r in refusals if not replacement_node(view, r.node.id, hostname_or_id(r.node))]
     refusals = present or refusals

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 
 from common.health import health_rules
 from common.model import extension_labels, route_label
+from common.model.extension_labels import STACK
 from common.model.network import Network
 from common.model.node import Node, NodeState
 from common.model.remedy import OR, Words, command, guess, join_remedies
@@ -39,7 +40,7 @@ from manager.orchestrator.reconcile_state import (
 )
 from manager.orchestrator.restart import has_exhausted_restarts, stop_timeout
 from manager.queries.nodes import hostname_or_id
-from manager.specs import extensions
+from manager.specs import defaults, extensions
 from manager.specs.backup_job_names import restore_job_name
 from manager.specs.local_volumes import effective_template, has_local_data
 from manager.specs.long_running_services import must_keep_running
@@ -135,10 +136,20 @@ def explain_dependencies(view: View, service: Service) -> Advice:
     unmet = dict(dependencies.find_unmet(view, service))
     kept = ",".join(f"{d.name}:{d.condition}" for d in settings.depends_on if d not in unmet)
     without = "do not wait for it: " + service_update_command(service, "--depends-on", kept)
+    # A sidecar cannot do without its owner.
+    instead = () if any(dep.is_owner for dep in unmet) else (without,)
     if missing := format_names(
         shlex.quote(dep.name) for dep, found in unmet.items() if found is None
     ):
-        return Advice((), (f"create the service {missing}", without))
+        return Advice((), (f"create the service {missing}", *instead))
+    for owner in (found for dep, found in unmet.items() if dep.is_owner and found):
+        reasons = (f"it uses the network of {owner.spec.name}, which does not run",)
+        if owner.stopped_at is not None:
+            start = command("stack", "start", owner.spec.labels[STACK], settings.network_of)
+            return Advice(reasons, ("start that: " + start,))
+        if not defaults.replicas(owner.spec):
+            scale = command("service", "scale", f"{owner.spec.name}=1")
+            return Advice(reasons, ("start that: " + scale,))
     queue, seen = deque(filter(None, unmet.values())), {service.id}
     while queue and len(seen) <= CHAIN_MAX:
         other = queue.popleft()
@@ -151,7 +162,7 @@ def explain_dependencies(view: View, service: Service) -> Advice:
             way = f"fix {name} first; see: " + command("why", name)
             # Without its migration, new code would run against the old data.
             is_needed = any(dep.condition == "completed" for dep in unmet)
-            ways = (way,) if is_needed else (way, without)
+            ways = (way,) if is_needed else (way, *instead)
             return Advice((f"{name} will not become ready by itself",), ways)
         if any(map(_is_slow_to_start, view.find(Task, service_id=other.id))):
             name = other.spec.name

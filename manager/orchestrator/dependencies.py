@@ -16,6 +16,9 @@ ended or are paused. The conditions are:
 A replicated service with 0 replicas meets each condition, as with `docker compose up`. A stopped
 service meets all but `completed`: nothing may start without its migration.
 
+A sidecar waits here only for the start of its owner, which may not get any further without it. Its
+node waits for the health check.
+
 `completed` is a condition for a spec, and not for each task: a spec that has met it once keeps
 starting tasks, whatever becomes of a later migration. While an update waits for it, new tasks get
 the spec from before the update.
@@ -31,7 +34,7 @@ from common.errors import Invalid
 from common.model.base import Version
 from common.model.node import Availability, Node
 from common.model.service import Service, ServiceSpec
-from common.model.task import Task, TaskState
+from common.model.task import Task, TaskState, stack_from_labels
 from common.reason_codes import NO_CAUSE, Cause, Reason
 from manager.control.chunked_iteration import by_age
 from manager.orchestrator import job_time_limit, unavailable_nodes, update
@@ -43,7 +46,7 @@ from manager.orchestrator.reconcile_state import (
     should_run,
     slot_key,
 )
-from manager.queries import visibility
+from manager.queries import sidecars, visibility
 from manager.specs import defaults, extensions, revisions
 from manager.specs.extensions import Dependency
 from manager.specs.outdated_tasks import is_task_outdated
@@ -99,7 +102,7 @@ def wait_reasons(view: View, service: Service) -> WaitReasons:
         text = f"the command that runs before the backup, in service {settings.backup_of}{why}"
         tasks.append(Cause(Reason.BACKUP_HOOK, text))
     for dep in settings.depends_on:
-        found = _find(view, service.spec, dep.name)
+        found = _find_dependency(view, service.spec, dep)
         if found is None:
             text = f"service {dep.name}, which does not exist"
             tasks.append(Cause(Reason.DEPENDENCY_MISSING, text))
@@ -116,7 +119,7 @@ def wait_reasons(view: View, service: Service) -> WaitReasons:
                 holds_spec = True
             else:
                 tasks.append(Cause(Reason.DEPENDENCY_INCOMPLETE, text))
-        elif not _is_up_to_date(view, found):
+        elif _awaits_update(service, dep) and not _is_up_to_date(view, found):
             # First tasks that are still waiting should not start on what is being replaced.
             own = view.find(Task, service_id=service.id)
             is_new = bool(own) and all(task.waits_for for task in own)
@@ -230,13 +233,13 @@ def _has_way_back(view: View, service: Service) -> bool:
 def find_unmet(view: View, service: Service) -> Iterator[tuple[Dependency, Service | None]]:
     """Yield the dependencies that hold up tasks or an update of `service`, with their services."""
     for dep in extensions.parse_stored(service.spec).depends_on:
-        found = _find(view, service.spec, dep.name)
+        found = _find_dependency(view, service.spec, dep)
         if found is None:
             yield dep, None
         elif not _is_met(view, found, dep):
             if dep.condition != "completed" or not _has_passed(view, service, found):
                 yield dep, found
-        elif not _is_up_to_date(view, found):
+        elif _awaits_update(service, dep) and not _is_up_to_date(view, found):
             yield dep, found
     yield from _unmet_behind_jobs(view, service)
 
@@ -313,6 +316,16 @@ def _cycle_error(view: View, own: Mapping[str, Service], start: Service) -> Inva
     )
 
 
+def _awaits_update(service: Service, dep: Dependency) -> bool:
+    return not dep.is_owner or service.spec.mode.is_job
+
+
+def _find_dependency(view: View, spec: ServiceSpec, dep: Dependency) -> Service | None:
+    if not dep.is_owner:
+        return _find(view, spec, dep.name)
+    return sidecars.find_owner(view, stack_from_labels(spec.labels, spec.task_template), dep.name)
+
+
 def _find(view: View, spec: ServiceSpec, name: str) -> Service | None:
     for candidate in extensions.candidate_service_names(spec, name):
         for found in view.find(Service, name=candidate):
@@ -328,6 +341,8 @@ def _combine(causes: list[Cause]) -> Cause:
 
 
 def _is_met(view: View, service: Service, dep: Dependency) -> bool:
+    if dep.is_owner:
+        return sidecars.network_task(view, service) is not None
     if service.spec.mode.name == "replicated" and defaults.replicas(service.spec) == 0:
         return True
     if service.stopped_at is not None and dep.condition != "completed":

@@ -61,7 +61,7 @@ def _takes_name(service: Service) -> bool:
     """Say whether nothing else decides the host name of the service's tasks."""
     template = service.spec.task_template
     container = template.container_spec
-    if container is None or container.hostname:
+    if container is None or container.hostname or container.network_of:
         return False
     if any(network.target == "host" for network in template.networks):
         return False

@@ -35,6 +35,7 @@ from manager.orchestrator import (
     lasting_hostname,
     partitioned_nodes,
     restart,
+    sidecar_tasks,
     stop_order,
     stopped_services,
     task_watch,
@@ -179,6 +180,8 @@ class Orchestrator:
             service = view.get(Service, id)
             if service is None or group_majority.find_group(view, service) is not None:
                 continue
+            if sidecar_tasks.owner_keys(service):
+                continue  # the task of its owner may have ended
             if service.anonymous_volumes:
                 continue  # the last leader may have stored a first write without acting on it
             tracker = yield from SlotTracker.from_tasks(
@@ -497,6 +500,8 @@ def plan_service(
     """
     if context.service.stopped_at is not None and not context.service.pending_delete:
         return stopped_services.plan_stop(context, task_plan)
+    if (following := sidecar_tasks.follow_owner(context, task_plan, view)) is not None:
+        return _plan(following, task_plan, view, write)
     with graceful_drain.defer_task_stops(context, task_plan, view) as inner:
         return _plan(inner, task_plan, view, write)
 

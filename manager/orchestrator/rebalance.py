@@ -19,7 +19,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.whole_numbers import is_whole_number
 from manager.orchestrator import update
-from manager.queries import kept_files
+from manager.queries import kept_files, sidecars
 from manager.queries.cluster_volumes import GROUP
 from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.rebalance import may_improve_balance, plan_moves
@@ -91,6 +91,8 @@ def movable_tasks(view: View, service: Service) -> list[Task]:
     ]
     if any(is_task_outdated(service, task, view.get(Node, task.node_id)) for task in tasks):
         return []
+    if sidecars.partners(view, service.spec):
+        return []  # neither can move alone
     may_have_home = has_volumes(service) or service.anonymous_volumes  # even if unwritten
     if may_have_home and sharing.service_policy(view, service) == HOME:
         tasks = [task for task in tasks if not sharing.pinned_volumes(view, service, task.slot)]

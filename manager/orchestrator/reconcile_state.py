@@ -50,6 +50,7 @@ class ServiceContext:
     - `is_unplaced`: True if an update is in progress, and no task that should run has a node
     - `lacks_node`: True if an update is in progress, and a node that suits the service is away
     - `spared`: ids of tasks not evicted for now (`graceful_drain.py`, `partitioned_nodes.py`)
+    - `detached`: ids of sidecars that have lost the task of their owner (`sidecar_tasks.py`)
     - `group` and `peer_tasks`: the service's group, and the tasks of the other services in it
     - `capacity`: slot number -> how many replicas fit on the available nodes that could take it
     - `stop_held_until`: set while an ending service waits for its dependents (`stop_order.py`)
@@ -68,6 +69,7 @@ class ServiceContext:
     is_unplaced: bool = False
     lacks_node: bool = False
     spared: frozenset[str] = frozenset()
+    detached: frozenset[str] = frozenset()
     group: Group | None = None
     peer_tasks: Sequence[Task] = ()
     silent_nodes: SilentNodes = dict

@@ -98,7 +98,7 @@ def is_evicted_or_lost(context: ServiceContext, task_plan: TaskPlan, task: Task)
     If its node is down but not drained, `task` stays until the end of the service's `loss_grace`.
     Another pass is requested for this time.
     """
-    if task.status.state is TaskState.ORPHANED:
+    if task.status.state is TaskState.ORPHANED or task.id in context.detached:
         return True
     if not task.node_id or is_unassigned(task) or task.id in context.spared:
         return False

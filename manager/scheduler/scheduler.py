@@ -47,6 +47,7 @@ from manager.scheduler.room_need import (
     outgoing_memory,
     serving_predecessor,
 )
+from manager.scheduler.sidecar_placement import SidecarPlacement, network_task_id, shares_network
 from manager.scheduler.stack_rules import StackRules
 from manager.scheduler.vacant_slots import VacantSlots, task_slot_key
 from manager.specs.local_volumes import has_data_binds, has_local_data, volume_mounts
@@ -98,6 +99,8 @@ class Scheduler:
         self._poll_at: dt.datetime | None = None
         self._outgoing: dict[str, int] = {}  # `outgoing_memory` by node id, for one pass
         self._short_of_room: set[str] = set()  # ids of those in `_stuck` that a report may help
+        # The stacks of waiting sidecars and owners. Each depends on the other's tasks and spec.
+        self._sidecar_stacks: set[str] = set()
         self._nodes = NodeSet()
         self._choices = NodeOrderCache()
         self._dirty: dict[str, None] = {}  # ids of tasks that have to be checked
@@ -149,6 +152,8 @@ class Scheduler:
             case Task() as task:  # checked first, because most events are about tasks
                 if self._vacancies.slots and task_slot_key(task) in self._vacancies.slots:
                     self._retry()
+                if self._sidecar_stacks and task.stack in self._sidecar_stacks:
+                    self._retry()
                 if task.id in self._placed:  # the task was already recorded when it was placed
                     if task.status.state.has_node:
                         self._placed.remove(task.id)
@@ -165,7 +170,7 @@ class Scheduler:
                 has_data = (
                     has_local_data(service.spec.task_template) or VOLUMES in service.spec.labels
                 )
-                if self._nodes.put_service(service) or has_data:
+                if self._nodes.put_service(service) or has_data or self._sidecar_stacks:
                     self._retry()
             case ClusterVolume() as volume:
                 self._observe_volume(volume, event)
@@ -221,6 +226,7 @@ class Scheduler:
             self._stuck.pop(task.id, None)
 
     def _retry(self) -> None:
+        self._sidecar_stacks.clear()
         self._dirty |= self._stuck
         self._stuck = {}
 
@@ -300,6 +306,8 @@ class Scheduler:
             elif self._awaits_report(tx, task):
                 self._stuck[task.id] = None
                 self._short_of_room.add(task.id)
+            elif shares_network(tx, task):
+                self._place_with_partners(tx, task, now)
             elif task.node_id:
                 self._check(tx, task, now)
             elif _follows_files(tx, self._stacks, task) and self._place_with_data(tx, task, now):
@@ -355,6 +363,7 @@ class Scheduler:
             if (
                 _wants_place(task)
                 and not cluster_mounts(task.spec)
+                and not shares_network(tx, task)
                 and not _may_have_data(tx, self._stacks, task)
             ):
                 groups.setdefault(_group(task), []).append(task)
@@ -471,6 +480,14 @@ class Scheduler:
         else:
             self._assign(tx, task, task.node_id, _assigned(now))
 
+    def _place_with_partners(self, tx: Tx, task: Task, now: dt.datetime) -> None:
+        node_id, reason = SidecarPlacement(tx, self._nodes, self._stacks, now).choose_node(task)
+        if node_id:
+            self._assign(tx, task, node_id, _assigned(now))
+        else:
+            self._sidecar_stacks.add(task.stack)
+            self._retry_later(tx, task, reason, now)
+
     def _place_with_data(self, tx: Tx, task: Task, now: dt.datetime) -> bool:
         """Place `task` where its files are, or let it wait. Return False if any node will do."""
         service = tx.get(Service, task.service_id)
@@ -520,6 +537,7 @@ class Scheduler:
             status=status,
             assigned_generic_resources=claimed,
             volumes=volumes,
+            network_task_id=network_task_id(tx, task),
             new_directories=missing_bind_sources.directories_to_create(tx, task, node_id),
             health_rule=health_rule,
             keeps_volumes=bool(health_rule) and self._stacks.keeps_volumes(tx, task),

@@ -13,7 +13,7 @@ from typing import Any
 
 from common.docker import value_syntax
 from common.errors import Invalid
-from common.model import extension_labels, route_label
+from common.model import extension_labels, route_label, sidecars
 from common.model.service import ServiceSpec
 from common.protocol import route_options
 from common.protocol.route_options import ServiceOptions
@@ -36,6 +36,7 @@ class Dependency:
 
     name: str
     condition: str
+    is_owner: bool = False  # the waiting service is its sidecar
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -114,6 +115,7 @@ class ServiceExtensions:
     """The settings in the `shoal.*` labels of a service.
 
     - `near` and `apart`: the services near which the tasks must run, or must not run
+    - `network_of`: the owner of a sidecar, which is also among `depends_on`
     - `pack`: fill nodes one after the other
     - `devices` and `privileged`: become part of the task
     - `rebalance`: whether running tasks may be moved; None means the default
@@ -150,6 +152,7 @@ class ServiceExtensions:
     schedule: JobSchedule | None = None
     autoscale: AutoscalePolicy | None = None
     depends_on: tuple[Dependency, ...] = ()
+    network_of: str = ""
     loss_grace: dt.timedelta = dt.timedelta()
     time_limit: dt.timedelta = dt.timedelta()
     publish_at: tuple[str, ...] = ()
@@ -199,10 +202,10 @@ def parse_labels(spec: ServiceSpec) -> ServiceExtensions:
     found = {
         name: text for name, text in spec.labels.items() if name.startswith(extension_labels.PREFIX)
     }
-    return _read(found) if found else _NONE
+    return _read(found, spec.labels.get(extension_labels.STACK, "")) if found else _NONE
 
 
-def _read(given: Mapping[str, str]) -> ServiceExtensions:
+def _read(given: Mapping[str, str], stack: str) -> ServiceExtensions:
     values: dict[str, Any] = {}
     for name, text in given.items():
         if route_options.split_key(name)[0] in route_options.LABELS:
@@ -216,7 +219,16 @@ def _read(given: Mapping[str, str]) -> ServiceExtensions:
     values["backup"] = _backup(values)
     values["options"] = route_options.parse(given, values.get("routes", ()))
     values.pop("api", None)  # `api_socket_labels.py` reads these labels
+    if owner := values.get("network_of"):
+        values["depends_on"] = _with_owner(values.get("depends_on", ()), stack, owner)
     return ServiceExtensions(**values)
+
+
+def _with_owner(given: tuple[Dependency, ...], stack: str, owner: str) -> tuple[Dependency, ...]:
+    names = owner.lower(), f"{stack}_{owner}".lower()
+    condition = next((one.condition for one in given if one.name.lower() in names), "started")
+    others = (one for one in given if one.name.lower() not in names)
+    return (*others, Dependency(owner, condition, is_owner=True))
 
 
 def _unknown_label_remedy(name: str) -> str:
@@ -246,12 +258,21 @@ def validate_labels(spec: ServiceSpec) -> None:
     _check_backup(spec, found)
     _check_affinity(spec, found)
     _check_replicated(spec, found)
+    _check_sidecar(spec, found.network_of)
     ports = spec.endpoint_spec.ports if spec.endpoint_spec is not None else ()
     if found.publish_at and any(port.publish_mode == "host" for port in ports):
         raise Invalid(
             f"label {extension_labels.PUBLISH_AT} is for ports that all nodes answer at; "
             "publish them with mode=ingress"
         )
+
+
+def _check_sidecar(spec: ServiceSpec, owner: str) -> None:
+    label = f"label {extension_labels.NETWORK_OF} = {owner[:80]!r}"
+    if owner and not spec.labels.get(extension_labels.STACK):
+        raise Invalid(f"{label} works only within a stack; deploy both from one compose file")
+    if owner and (obstacle := sidecars.sidecar_obstacle(spec, owner[:80])):
+        raise Invalid(f"{label}: {obstacle}")
 
 
 def _check_backup(spec: ServiceSpec, found: ServiceExtensions) -> None:
@@ -591,6 +612,7 @@ _PLACING = (
 )
 _READERS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
     extension_labels.DEPENDS_ON: ("depends_on", parse_dependencies),
+    extension_labels.NETWORK_OF: ("network_of", parse_nonempty),
     extension_labels.LOSS_GRACE: ("loss_grace", parse_duration_label),
     extension_labels.AUTOSCALE: ("bounds", parse_replica_range),
     extension_labels.AUTOSCALE_CPU: ("cpu", parse_autoscale_target),

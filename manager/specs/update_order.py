@@ -6,7 +6,7 @@ says. The orchestrator asks here, so this also holds for specs that earlier rele
 
 from collections.abc import Iterator
 
-from common.model.extension_labels import STACK
+from common.model.extension_labels import NETWORK_OF, STACK
 from common.model.service import Service, ServiceSpec
 from common.volumes import service_kind
 from common.volumes.service_kind import classify_service
@@ -14,6 +14,8 @@ from manager.specs import defaults, extensions, local_volumes
 
 
 def requests_start_first(spec: ServiceSpec, *, rollback: bool = False) -> bool:
+    if NETWORK_OF in spec.labels:  # two tasks in one namespace could not listen at the same port
+        return False
     spec = defaults.with_default_update_order(spec)
     config = spec.rollback_config if rollback else spec.update_config
     return not spec.mode.is_job and defaults.update_rules(config).start_first

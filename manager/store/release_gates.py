@@ -64,6 +64,17 @@ GATES: dict[str, Gate] = {
     "front_checks": Gate(
         "0.8.0", "checks through a front", fields={"Task": ("is_standby", "front_error")}
     ),
+    "sidecars": Gate(
+        "0.8.0",
+        "sidecars",
+        fields={
+            "Service": (
+                "spec.task_template.container_spec.network_of",
+                "previous_spec.task_template.container_spec.network_of",
+            ),
+            "Task": ("spec.container_spec.network_of", "network_task_id"),
+        },
+    ),
     "overlay_check": Gate(
         "0.8.0",
         "overlay checks of new nodes",

@@ -10,12 +10,14 @@ from common.errors import Conflict, NotFound, ShoalError, Unavailable
 from common.model.extension_labels import STACK
 from common.model.node import Node
 from common.model.service import Service
-from common.model.volume import ClusterVolume
+from common.model.volume import ClusterVolume, is_bind_record_name
 from common.protocol.local_volumes import LocalVolume
 from common.reason_codes import DEPENDENCIES, NO_SUITABLE_NODE, Reason
 from manager.dry_run.planner import Planner
+from manager.queries import sidecars
 from manager.queries.nodes import hostname_or_id, unique_name_or_id, unmet_constraints
 from manager.specs.local_volumes import (
+    HOME,
     NamedVolume,
     VolumeScope,
     bind_record_names,
@@ -26,7 +28,7 @@ from manager.specs.local_volumes import (
 from manager.store.view import Tx, View
 from manager.volume_operations import change_state, move_plan
 from manager.volume_operations.change_types import Change, Move
-from manager.volume_rules import consumers, homes, record_updates, records
+from manager.volume_rules import colocation, consumers, homes, record_updates, records, sharing
 
 PlannedChange = tuple[Sequence[Service], Change]
 
@@ -51,6 +53,8 @@ async def check_placement(
     changes = [*earlier, (services, change)]
 
     def write(tx: Tx) -> None:
+        if isinstance(change, Move):
+            check_partners(tx, services, new)
         for users, each in changes:
             calm = [replace(service, update_status=None) for service in users]
             for service in calm:
@@ -85,6 +89,28 @@ async def check_placement(
                 raise Conflict(
                     f"service {step.service} cannot run on {hostname_or_id(new)}: the node lacks "
                     "something that its tasks need, such as resources or a port"
+                )
+
+
+def check_partners(view: View, services: Sequence[Service], new: Node) -> None:
+    """Raise Conflict if a sidecar or the owner of one of `services` could not follow to `new`."""
+    moving = {service.id for service in services}
+    for service in services:
+        for partner in sidecars.partners(view, service.spec):
+            needs = unmet_constraints(new, partner.spec.task_template)
+            rights = colocation.required_rights(partner.spec) - {*new.description.service_rights}
+            needs += [f"{right} in service_rights" for right in sorted(rights)]
+            needs += [
+                f"its files in {at.volume.partition(':')[2]} on {at.hostname}"
+                for at in homes.locate_all(view, partner, 1)
+                if is_bind_record_name(at.volume) and at.node_id not in ("", new.id)
+                if sharing.service_policy(view, partner) == HOME
+            ]
+            if needs and partner.id not in moving:
+                raise Conflict(
+                    f"service {service.spec.name} cannot run on {hostname_or_id(new)}: it shares "
+                    f"its network with {partner.spec.name}, which needs {needs[0]}; change that "
+                    "first, or choose another node"
                 )
 
 

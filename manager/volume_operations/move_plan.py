@@ -23,6 +23,7 @@ from common.model.task import Placement, Task
 from common.model.volume import CopyState
 from manager.audit.storage import current_author
 from manager.orchestrator.reconcile_state import has_exited
+from manager.queries import sidecars
 from manager.queries.nodes import hostname_or_id, node_removal_commands
 from manager.specs import constraint, local_volumes, revisions
 from manager.specs.local_volumes import NamedVolume, VolumeScope, first_slot_mounting
@@ -109,7 +110,8 @@ def find_move_group(view: View, volume: str, source: Node) -> MoveGroup:
             services[service.id] = service
             is_whole = _moves_whole(service, (name,), source)
             is_of_one_slot &= not is_whole
-            for other in _companions(view, service, name, source, is_whole=is_whole):
+            own = _companions(view, service, name, source, is_whole=is_whole)
+            for other in (*own, *_volumes_of_partners(view, service, source)):
                 is_elsewhere = _home_id(view, service, other.name) not in (None, source.id)
                 if other.name != volume and other.name not in found and not is_elsewhere:
                     found[other.name] = other
@@ -117,6 +119,16 @@ def find_move_group(view: View, volume: str, source: Node) -> MoveGroup:
     return MoveGroup(
         tuple(found.values()), tuple(services.values()), is_of_one_slot and bool(services)
     )
+
+
+def _volumes_of_partners(view: View, service: Service, source: Node) -> list[NamedVolume]:
+    """Return the volumes that would keep a sidecar or the owner of `service` on `source`."""
+    return [
+        volume
+        for partner in sidecars.partners(view, service.spec)
+        for volume in local_volumes.task_volumes(partner, 1, node=source)
+        if _home_id(view, partner, volume.name) == source.id
+    ]
 
 
 def _home_id(view: View, service: Service, volume: str) -> str | None:

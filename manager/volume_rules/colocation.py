@@ -5,9 +5,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from common.model.extension_labels import NETWORK_OF, STACK
 from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec
+from manager.queries import sidecars
 from manager.specs import constraint, extensions
 from manager.specs.outdated_tasks import constraints
 from manager.store.view import View
@@ -17,7 +19,7 @@ SHARERS_MAX = 100  # of the services that are connected by volumes, only so many
 
 
 class SharingGroup(NamedTuple):
-    """Services that are connected by volumes, also through a third service."""
+    """Services that are connected by volumes or as sidecars, also through a third service."""
 
     services: list[Service]
     volumes: set[str]
@@ -52,6 +54,10 @@ def find_group(view: View, service: Service, planned: Sequence[ServiceSpec] = ()
     group = SharingGroup([service], set())
     seen = {service.spec.name}
     for member in group.services:  # the list grows meanwhile
+        for other in _network_partners(view, member.spec, planned):
+            if other.spec.name not in seen:
+                seen.add(other.spec.name)
+                group.services.append(other)
         for volume in sharing.pinned_volumes(view, member, 1):
             if volume in group.volumes:
                 continue
@@ -69,6 +75,18 @@ def find_group(view: View, service: Service, planned: Sequence[ServiceSpec] = ()
                     seen.add(other.spec.name)
                     group.services.append(other)
     return group
+
+
+def _network_partners(
+    view: View, spec: ServiceSpec, planned: Sequence[ServiceSpec]
+) -> list[Service]:
+    coming = (one for one in planned if _is_sidecar_of(one, spec) or _is_sidecar_of(spec, one))
+    return [*(planned_service(view, one) for one in coming), *sidecars.partners(view, spec)]
+
+
+def _is_sidecar_of(spec: ServiceSpec, owner: ServiceSpec) -> bool:
+    key = spec.labels.get(NETWORK_OF)
+    return bool(key) and owner.name == f"{spec.labels.get(STACK)}_{key}"
 
 
 def _users_by_volume(view: View, specs: Iterable[ServiceSpec]) -> dict[str, list[Service]]:

@@ -4,9 +4,11 @@ import pytest
 
 from common.reason_codes import NO_CAUSE
 from manager.orchestrator import node_waits, orchestrator, reconcile_state
+from tests.support.finders.arguments import FIRST_SIDECAR_SEED
 from tests.support.finders.outage_finder.case import draw_case, parse_case
 from tests.support.finders.outage_finder.judge import findings
 from tests.support.finders.outage_finder.play import play
+from worker.agent.task_manager import TaskManager
 
 TWO_ELECTIONS = "single none m1 loss:m1@0 blip:m2@2"
 OTHER_NODE_HANGS = "stop-first update m3 stall:m2@-5"
@@ -52,6 +54,22 @@ def test_the_finder_notices_a_planted_bug(line, module, name, bug, kind, monkeyp
     request.addfinalizer(play.cache_clear)
     monkeypatch.setattr(module, name, lambda *_, **__: bug)
     assert any(text.startswith(kind) for text in findings(parse_case(line)))
+
+
+@pytest.mark.release_check
+@pytest.mark.parametrize("seed", range(FIRST_SIDECAR_SEED, FIRST_SIDECAR_SEED + 4))
+def test_a_sidecar_keeps_the_rules(seed):
+    assert not list(findings(draw_case(seed)))
+
+
+@pytest.mark.release_check
+def test_the_finder_notices_an_owner_that_stops_before_its_sidecar(monkeypatch, request):
+    play.cache_clear()
+    request.addfinalizer(play.cache_clear)
+    monkeypatch.setattr(TaskManager, "may_have_process", False)
+    assert any(
+        text.startswith("escape") for text in findings(parse_case("sidecar update-owner m1"))
+    )
 
 
 def test_a_case_is_read_back_from_its_line():

@@ -3,6 +3,7 @@
 import pytest
 
 from manager.deployments import pinned_versions
+from tests.support.finders.arguments import FIRST_SIDECAR_SEED
 from tests.support.finders.sequence_finder.judge import findings
 from tests.support.finders.sequence_finder.play import play
 from tests.support.finders.sequence_finder.steps import DETOURS, draw_steps
@@ -15,6 +16,12 @@ async def findings_of(steps):
 
 @pytest.mark.parametrize("seed", range(len(DETOURS)), ids=DETOURS)
 async def test_detours_change_nothing(seed):
+    assert await findings_of(draw_steps(seed)) == []
+
+
+@pytest.mark.release_check
+@pytest.mark.parametrize("seed", range(FIRST_SIDECAR_SEED, FIRST_SIDECAR_SEED + len(DETOURS)))
+async def test_detours_change_nothing_for_sidecars(seed):
     assert await findings_of(draw_steps(seed)) == []
 
 

@@ -39,6 +39,7 @@ from common.volumes.image_settings import ImageSettings
 from common.volumes.service_kind import classify
 from common.whole_numbers import is_whole_number
 from worker.agent.task_secrets import secret_and_config_files
+from worker.engine.config import namespaces
 from worker.engine.config.device_requests import parse_device_mapping
 from worker.engine.model.container import TmpfsFile
 from worker.network.local.api_json import BRIDGE
@@ -86,17 +87,23 @@ def container_create_args(
     image_env: Iterable[str] = (),
     *,
     exposes_ports: bool = False,
+    owner_id: str = "",
 ) -> ContainerCreateArgs:
     """Return the configuration for the container of `task` on this node.
 
     `volumes` are the task's cluster volumes, by their paths in the container. `exposes_ports` is
-    about its image. Raises Invalid, NotSupported or Forbidden if the task cannot run on this node.
+    about its image. `owner_id` is the container whose network a sidecar gets.
+
+    Raises Invalid, NotSupported or Forbidden if the task cannot run on this node.
     """
     spec = container_spec(task)
     _refuse_unsupported(spec, node)
     names = build_template_context(task, node)
     on_host = any(attachment.target == "host" for attachment in task.spec.networks)
-    host = _host(task, spec, names, "host" if on_host else "default", volumes)
+    mode = "host" if on_host else "default"
+    if spec.network_of:
+        mode = namespaces.CONTAINER + owner_id  # the engine refuses it without an id
+    host = _host(task, spec, names, mode, volumes)
     body = ContainerCreate(
         hostname=expand(spec.hostname, names),
         user=spec.user,
@@ -116,7 +123,7 @@ def container_create_args(
     return ContainerCreateArgs(
         name=task.name or task.id,
         body=body,
-        attachments=None if on_host else _attachments(task),
+        attachments=None if on_host or spec.network_of else _attachments(task),
         host_ports=() if on_host else _host_ports(task),
         files=tuple(
             TmpfsFile(path, _owner(path, target.uid), _owner(path, target.gid), target.mode)

@@ -320,9 +320,12 @@ class EngineExecutor:
         task = inherited_files.with_volume_names(self._engine, self._images, task)
         given = task, self._describe(), self._volumes.mounts_for_task(task), image_env
         exposes_ports = self._images.exposes_ports(image)
+        owner_id = self._must_find(task.network_task_id) if task.network_task_id else ""
         plan = await run_cpu_bound(
             estimate_render_cost(task.spec),
-            lambda: container_config.container_create_args(*given, exposes_ports=exposes_ports),
+            lambda: container_config.container_create_args(
+                *given, exposes_ports=exposes_ports, owner_id=owner_id
+            ),
         )
         body = self._runs.with_client_stdio(task, adapt_mounts_to_node(plan.body, self._sockets))
         if container_config.container_spec(task).api_socket:

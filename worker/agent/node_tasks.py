@@ -24,6 +24,7 @@ from worker.agent import write_watch
 from worker.agent.executor import Executor
 from worker.agent.polling import poll_until
 from worker.agent.route_gate import RouteGate
+from worker.agent.sidecar_gate import SidecarGate
 from worker.agent.status_reporter import StatusReporter, can_batch_status, is_starting_or_stopping
 from worker.agent.task_db import TaskDatabase
 from worker.agent.task_manager import Evictions, TaskManager, remove_orphaned_container
@@ -78,6 +79,7 @@ class NodeTasks:
         self._starts: dict[frozenset[str], ConcurrencyLimit] = {}
         self._task_managers: dict[str, TaskManager] = {}  # by task id
         self._fence = VolumeFence(executor, self.find)
+        self._sidecars = SidecarGate(executor)
         # The newest work for each task, which waits for earlier work for the same task.
         self._running: dict[str, asyncio.Task[None]] = {}
         self._fingerprints: dict[str, tuple[str, str]] = {}
@@ -250,6 +252,7 @@ class NodeTasks:
             revive=revive,
             has_leader=self._has_leader,
             evictions=self._evictions,
+            sidecars=self._sidecars,
         )
         self._task_managers[task.id] = task_manager
         if status.unwritten_volumes:

@@ -23,6 +23,7 @@ from common.errors import PortTaken, ShoalError, Unavailable, describe_error, er
 from common.health import boot_watch, health_rules, listening_ports
 from common.health.boot_watch import BootWatch
 from common.model.extension_labels import ROUTE
+from common.model.sidecars import owner_key
 from common.model.task import ContainerStatus, Task, TaskState, TaskStatus
 from common.protocol.timeouts import retry_backoff
 from common.reason_codes import NO_CAUSE, NODE_MEMORY, Cause, Reason
@@ -37,6 +38,7 @@ from worker.agent.offline_task_restart import (
 )
 from worker.agent.polling import HANGS_S, poll_interval_s, poll_until
 from worker.agent.route_gate import RouteGate
+from worker.agent.sidecar_gate import SidecarGate
 from worker.agent.task_states import (
     ObservedContainer,
     TaskStep,
@@ -58,6 +60,7 @@ log = logging.getLogger(__name__)
 
 TRIES = 4  # number of attempts at an operation that fails with Unavailable
 RETRY_S = 0.5  # seconds before a failed step is tried again; later waits may be longer
+_WAITS_TO_START = (Reason.VOLUME_IN_USE, Reason.AWAITING_DISK, Reason.AWAITING_OWNER)
 _STEPS_TO_START = (TaskStep.PREPARE, TaskStep.REPORT_READY, TaskStep.START)
 
 
@@ -95,6 +98,7 @@ class TaskManager:
         revive: bool = False,
         has_leader: Callable[[], bool] = lambda: True,
         evictions: Evictions | None = None,
+        sidecars: SidecarGate | None = None,
     ) -> None:
         """Prepare to run `task`, whose last reported state was `status`.
 
@@ -122,6 +126,10 @@ class TaskManager:
         # Whether the machine has rebooted since the container ran, or the task restarts without a
         # leader. The container is then started again.
         self._revive = revive or status.boot_id not in ("", boot_id)
+        self._revive |= status.reason is Reason.AWAITING_OWNER
+        self._sidecars = sidecars or SidecarGate(executor)
+        self._sidecars.add(self)
+        self._is_starting = False
         self._has_leader = has_leader
         self._evictions = evictions
         self._banned_at_start: tuple[str, ...] = ()  # it may end of that after room has returned
@@ -175,6 +183,14 @@ class TaskManager:
         self._started.set()
         self._news.set()
 
+    def wake(self) -> None:
+        self._news.set()
+
+    @property
+    def may_have_process(self) -> bool:
+        seen = self._executor.container_state(self.task.id)
+        return self._is_starting or (seen is not None and seen.is_live)
+
     async def wait_started(self) -> bool:
         """Wait for the start of the task's container, or for the task's end or removal.
 
@@ -191,6 +207,7 @@ class TaskManager:
                 await self._writes.note_serving(self.task)
             seen = self._executor.container_state(self.task.id)
             step = self._next_step(seen)
+            self._sidecars.notify(self.task.id)
             # After a reboot, a container that has run before is still to be started.
             is_started = seen is not None and seen.state != "created" and step is not TaskStep.START
             if is_started or self.status.state.has_ended:
@@ -206,6 +223,7 @@ class TaskManager:
             except Exception as error:  # noqa: BLE001 - an error in one task must not end the others
                 await self._failed(step, error)
         await self._remove_container()
+        self._sidecars.remove(self)
 
     async def _keep_volumes(self) -> None:
         """The leader may name the anonymous volumes of a task that already has its container."""
@@ -239,6 +257,8 @@ class TaskManager:
         await self._writes.check(self.task)
 
     def _next_step(self, seen: ObservedContainer | None) -> TaskStep:
+        if self._has_lost_network(seen):
+            return TaskStep.STOP_SIDECAR
         if seen is not None and ignores_check(self.task, self.status, seen):
             seen = msgspec.structs.replace(seen, health="")
         step = next_step(
@@ -251,6 +271,15 @@ class TaskManager:
         return apply_health_rule(
             step, self.task, self.status, seen, boot_id=self._boot_id, now=self._clock.now()
         )
+
+    def _has_lost_network(self, seen: ObservedContainer | None) -> bool:
+        if seen is None or self._sidecars.has_network(self.task):
+            return False
+        if self.status.state.has_ended or not self.task.desired_state.to_run:
+            return False
+        # A program may end of that before it is stopped. Only a job is judged by its exit code.
+        has_ended_first = seen.state == "exited" and seen.exit_code != 0 and not self._revive
+        return seen.is_live or (has_ended_first and self.task.job_iteration is None)
 
     # The steps of the task
 
@@ -280,7 +309,9 @@ class TaskManager:
             case TaskStep.WATCH | TaskStep.WAIT:
                 await self._news.wait()
             case TaskStep.STOP:
-                await self._executor.stop(self.task)
+                await self._stop()
+            case TaskStep.STOP_SIDECAR:
+                await self._stop_sidecar()
             case TaskStep.REPORT_SHUTDOWN:
                 await self._close_files()
                 reason = Reason.BUSY if self.status.reason is Reason.BUSY else Reason.NONE
@@ -322,10 +353,35 @@ class TaskManager:
                 err = f"task: unhealthy container{output}"
                 if self.task.health_rule and not has_been_up(self.status, self._boot_id):
                     err = "; ".join((err, *health_rules.compose_remedies(self.task)))
-                await self._executor.stop(self.task)
+                await self._stop()
                 await self._close_files()
                 ended = self._executor.container_state(self.task.id)
                 await self._end(TaskState.FAILED, "", ended, err, Reason.UNHEALTHY)
+
+    async def _stop(self) -> None:
+        await self._sidecars.close(self.task.id)
+        try:
+            await self._executor.stop(self.task)
+        finally:
+            self._sidecars.open(self.task.id)  # an unhealthy task may recover after a failed stop
+
+    async def _stop_sidecar(self) -> None:
+        """Stop it until its owner's container runs again, or the leader replaces both."""
+        await self._executor.stop(self.task)
+        seen = self._executor.container_state(self.task.id)
+        if self.task.job_iteration is not None:
+            await self._close_files()
+            err = f"task: service {owner_key(self.task.spec)}, whose network it used, has ended"
+            self._set_state(TaskState.FAILED, "", seen, err, Reason.OTHER)
+        else:
+            self._revive, self._listen_since, self._check_since = True, None, None
+            self._set_state(TaskState.STARTING, "starting", seen, "", Reason.AWAITING_OWNER)
+
+    async def _await_owner(self, blocker: str, seen: ObservedContainer | None) -> None:
+        state = min(self.status.state, TaskState.STARTING)  # after a reboot, it is not up
+        if (state, blocker) != (self.status.state, self.status.message):
+            self._set_state(state, blocker, seen, "", Reason.AWAITING_OWNER)
+        await self._news.wait()
 
     async def _end(
         self,
@@ -397,14 +453,19 @@ class TaskManager:
         async def has_changed() -> bool:
             return self._fence.start_blocker(self.task) != reason
 
+        if blocker := self._sidecars.start_blocker(self.task):
+            await self._await_owner(blocker, seen)
+            return
         if reason := self._fence.start_blocker(self.task):
             self._report_wait(reason, seen)
             await self._unless(self._news, poll_until(has_changed))
             return
-        has_waited = self.status.reason in (Reason.VOLUME_IN_USE, Reason.AWAITING_DISK)
+        has_waited = self.status.reason in _WAITS_TO_START
         if self.status.state < TaskState.STARTING or has_waited:
             self._set_state(max(self.status.state, TaskState.STARTING), "starting", seen)
+        await self._sidecars.close(self.task.id)  # they may still be in its last namespace
         await self._with_retries(self._start_once)
+        self._sidecars.open(self.task.id)
         await self._report_writes()
 
     async def _start_once(self) -> None:
@@ -413,10 +474,14 @@ class TaskManager:
 
     async def _start_if_free(self, task: Task) -> None:
         """Start the container, unless another one was told to stop while this task had to wait."""
-        if not self._fence.start_blocker(task):
+        if not (self._fence.start_blocker(task) or self._sidecars.start_blocker(task)):
             self._banned_at_start = self._banned_paths()
-            with self._fence.mark_starting(task.id):
-                self._kept_files = await self._executor.start(task)
+            self._is_starting = True
+            try:
+                with self._fence.mark_starting(task.id):
+                    self._kept_files = await self._executor.start(task)
+            finally:
+                self._is_starting = False
             self._revive = False
 
     async def _report_running(self, seen: ObservedContainer) -> None:
@@ -606,7 +671,10 @@ class TaskManager:
         if not isinstance(error, ShoalError):
             log.error("task %s: cannot %s", self.task.id, step.value, exc_info=error)
         text = describe_error(error)
-        if step in (TaskStep.STOP, TaskStep.STOP_UNHEALTHY, TaskStep.REMOVE):
+        if step in _STEPS_TO_START and not self._sidecars.has_network(self.task):
+            await self._news.wait()  # the end of its owner is no failure of a sidecar
+            return
+        if step in (TaskStep.STOP, TaskStep.STOP_UNHEALTHY, TaskStep.STOP_SIDECAR, TaskStep.REMOVE):
             log.warning("task %s: cannot %s: %s", self.task.id, step.value, text)
             await wait_for_event(self._news, RETRY_S)
             return
@@ -623,7 +691,7 @@ class TaskManager:
             seen = self._executor.container_state(self.task.id)
             try:
                 if seen is not None and seen.is_live:
-                    await self._executor.stop(self.task)
+                    await self._stop()
                 await self._executor.keep_journals(self.task)
                 await self._executor.remove(self.task.id)  # without a container, a socket may exist
                 if self._executor.container_state(self.task.id) is None:

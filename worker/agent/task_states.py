@@ -70,6 +70,7 @@ class TaskStep(enum.Enum):
     AWAIT_RECOVERY = "wait until the container is healthy again, or its time is over"
     STOP = "stop the container"
     STOP_UNHEALTHY = "stop the unhealthy container"
+    STOP_SIDECAR = "stop the container that loses its network"
     REPORT_SHUTDOWN = "report that the container was stopped"
     REPORT_EXITED = "report how the container ended"
     REPORT_MISSING = "report that the container is missing"

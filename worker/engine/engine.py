@@ -30,7 +30,7 @@ from common.ids import IdGenerator
 from common.model.container import ContainerCreate, EndpointConfig, HostConfig
 from common.to_process import run_in_process
 from worker.background_tasks import BackgroundTasks
-from worker.engine import inspect, userns_probe
+from worker.engine import inspect, stop_order, userns_probe
 from worker.engine.config import cpuset, device_requests, devices, oom_messages, userns_remap
 from worker.engine.config.container_update import ContainerUpdate
 from worker.engine.config.oci_runtimes import OciRuntimes
@@ -320,15 +320,13 @@ class Engine:
 
         Infinity if one of the running containers must never be killed.
         """
-        return max(
-            (self._lifecycle.stop_timeout_s(c) for c in self.list() if c.has_process), default=0.0
-        )
+        running = [container for container in self.list() if container.has_process]
+        return stop_order.longest_stop_s(running, self._lifecycle.stop_timeout_s)
 
     async def stop_for_shutdown(self) -> None:
         """Stop all containers, because the machine shuts down."""
-        await asyncio.gather(
-            *(self._lifecycle.stop_for_shutdown(c) for c in self.list() if c.has_process)
-        )
+        running = [container for container in self.list() if container.has_process]
+        await stop_order.stop_all(running, self._lifecycle.stop_for_shutdown)
 
     async def close(self) -> None:
         """Close all connections and end background work. The containers continue to run."""

@@ -29,6 +29,7 @@ from worker import signals
 from worker.background_tasks import BackgroundTasks
 from worker.engine import network_ready_gate, restart_policy, start_preflight
 from worker.engine.config import oci_spec, oom_messages
+from worker.engine.config.namespaces import parse_container_mode
 from worker.engine.events import EventBus
 from worker.engine.freezer import Freezer
 from worker.engine.model.container import Container, mounted_volume_names, required_image_ids
@@ -152,7 +153,8 @@ class Lifecycle:
         self.check_not_corrupt(container)
         ports = start_preflight.ports_to_check(container, others)
         spec = _sandbox_spec(container)
-        await self._networks.dry_run_sandbox(msgspec.structs.replace(spec, host_ports=ports))
+        if not parse_container_mode(spec.mode):
+            await self._networks.dry_run_sandbox(msgspec.structs.replace(spec, host_ports=ports))
         layers = {id: self._images.lower_dirs(id) for id in required_image_ids(container.record)}
         configuration = await read_in_thread(self._bundles.build_oci_spec, container, layers, {})
         limits = configuration["linux"]["resources"]

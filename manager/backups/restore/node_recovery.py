@@ -25,7 +25,7 @@ from manager.backups.restore.silent_homes import SilentHome, WaitingVolume
 from manager.queries import nodes
 from manager.store.store import Store, Tx
 from manager.store.view import View
-from manager.volume_operations import move_plan
+from manager.volume_operations import move_checks, move_plan
 from manager.volume_operations.prepared_change import PreparedChange, Progress
 from manager.volume_rules import record_updates, remedies, spare_volumes
 
@@ -187,6 +187,7 @@ class NodeRecovery:
         try:
             for service in group.services.values():
                 move_plan.check_constraints(service, self._node, node)
+            move_checks.check_partners(self._view, list(group.services.values()), node)
         except Conflict:
             return True
         return False

@@ -15,6 +15,7 @@ from common.model.volume import CopyState, VolumeRecord, is_bind_record_name
 from common.volumes import service_kind
 from common.volumes.database_table import REDIS, DatabaseKind
 from manager.backups import coverage
+from manager.queries import sidecars
 from manager.queries.backup_job_template import find_backup_template
 from manager.specs import local_volumes
 from manager.specs.local_volumes import HOME, VolumeScope
@@ -119,6 +120,8 @@ def find_group(view: View, node_id: str, volume: str) -> RecoveryGroup | None:
             if service.spec.name not in services or service.spec.mode.is_job:
                 services[service.spec.name] = service
                 linked = _linked_volumes(view, node_id, service, name)
+                for partner in sidecars.partners(view, service.spec):
+                    linked += _linked_volumes(view, node_id, partner, name)
                 names += (other for other in linked if other not in names)
     names.sort()
     disposable = [

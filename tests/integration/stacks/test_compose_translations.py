@@ -20,6 +20,11 @@ services:
     command: [sh, -c, "echo start >>/data/log; trap 'exit 0' TERM; sleep 9999 & wait"]
     shm_size: 100m
     volumes: [/data, "/var/run/docker.sock:/docker.sock"]
+  beside:
+    image: busybox
+    network_mode: service:app.test
+    init: true
+    command: [nc, -ll, -p, "81", -e, hostname]
 networks: {default: {driver: bridge}}
 """
 FAULTY = STACK.replace('["true"]', "[a], privileged: true, volumes: ['/no/a.conf:/a:ro']")
@@ -54,6 +59,7 @@ def test_a_compose_file_keeps_its_meaning_through_a_reboot(cluster):
 
     machine.reboot()
     wait_until(lambda: inside("cat /data/log", None) == "start\n" * 2, "it runs again", 120)
+    wait_until(lambda: inside("nc 127.0.0.1 81", None) == "inner\n", "its sidecar answers", 60)
     shoal(*DEPLOY, text=STACK.replace("100m", "200m"))
     assert inside("cat /data/log") == "start\n" * 3
     assert len(shoal("service", "ps", "-q", "s_setup").split()) == 1

@@ -97,6 +97,9 @@ class SimulatedNetworks(NetworkController):
     async def dry_run_sandbox(self, spec: SandboxSpec) -> None:
         """Find nothing: no other program uses ports of these machines."""
 
+    async def mark_sandbox_shared(self, sandbox_id: str) -> None:
+        """Do nothing: `Process.network_owner` says whose namespace a process is in."""
+
     async def close_sandbox(self, sandbox_id: str) -> None:
         self._kernel.sandboxes.pop(sandbox_id, None)
 

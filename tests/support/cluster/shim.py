@@ -39,6 +39,10 @@ class Process:
         self.record = container.record
         self.sandbox = container.sandbox
         self.task_id = container.task_id
+        # The process in whose network namespace it runs, if it has none of its own
+        self.network_owner: Process | None = machine.shim.processes.get(
+            self.record.network_mode.removeprefix("container:")
+        )
         self.service = labels.get(f"{_LABEL}service.name", "")
         # SERVICE.SLOT, or SERVICE.NODE_ID for a global service
         self.name = labels.get(f"{_LABEL}task.name", "").rpartition(".")[0] or container.name
@@ -47,6 +51,7 @@ class Process:
         self.program: Program = machine.cluster.registry.program_of(container.image_id)
         self.signals: list[int] = []
         self.is_stopping = False
+        self.has_seen_owner_stop = False
         self.exit_code: int | None = None
         self._loop = asyncio.get_running_loop()
         self.started_s = self._loop.time()
@@ -70,7 +75,12 @@ class Process:
 
     @property
     def open_ports(self) -> tuple[int, ...]:
-        return self.program.ports if self.is_up else ()
+        """Those of its network namespace, which its sidecars share."""
+        processes = (self, *self._sidecars()) if self.is_running else ()
+        return tuple(port for one in processes if one.is_up for port in one.program.ports)
+
+    def _sidecars(self) -> list["Process"]:
+        return [one for one in self.machine.shim.processes.values() if one.network_owner is self]
 
     @property
     def http_status(self) -> int:
@@ -162,6 +172,8 @@ class Process:
             self.exit(128 + number)
         elif number in _STOP_SIGNALS:
             self.is_stopping = True
+            for sidecar in self._sidecars():
+                sidecar.has_seen_owner_stop |= sidecar.is_running
             self.exit_after(self.program.stop_s, 128 + number)
 
     def report(self) -> Event:

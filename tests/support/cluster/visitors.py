@@ -38,7 +38,7 @@ def serving(cluster: "SimulatedCluster") -> list[Process]:
         for process in cluster.running()
         if process.is_up and process.machine.is_reachable
         if process.program.is_healthy and process.http_status < 500
-        if is_active.get(process.task_id, True)
+        if is_active.get((process.network_owner or process).task_id, True)
     ]
 
 

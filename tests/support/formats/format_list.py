@@ -78,6 +78,7 @@ LABELS = {
     "shoal.schedule.history": "5",
     "shoal.time_limit": "30m",
     "shoal.rebalance": "off",
+    "shoal.network_of": "vpn",
     "shoal.near": "db",
     "shoal.near.preferred": "cache",
     "shoal.apart": "web:node.labels.zone",

@@ -11,6 +11,7 @@
 #   haproxy                    serves routes; also a proxy that finds the tasks of a service by DNS
 #   nginx, postgresql, redis   the programs in the lab's images for examples/shop
 #   curl                       a visitor of sites
+#   socat                      a tunnel for sidecars
 #   restic, openssh-server     make backups, and keep them by SFTP
 #   mariadb-*-core, sqlite3    more databases to back up
 #   pebble                     a certificate authority for tests, with a DNS server
@@ -57,6 +58,7 @@ if [ "${1:-}" != base ] && [ "${1:-}" != test ]; then
     need redis-server redis-server
     compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || missing+=(postgresql)
     need curl curl
+    need socat socat
     need as binutils
     need groff groff-base
     need musl-gcc musl-tools

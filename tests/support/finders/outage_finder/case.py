@@ -9,8 +9,11 @@ import random
 import re
 from typing import NamedTuple
 
+from tests.support.finders.arguments import FIRST_SIDECAR_SEED
+
 MACHINES = ("m1", "m2", "m3")
 NO_OPERATION = "none"
+OWNER_UPDATE = "update-owner"
 
 
 class Shape(NamedTuple):
@@ -20,6 +23,7 @@ class Shape(NamedTuple):
     loss_grace_s: float = 0  # 0: the default
     is_single_writer: bool = False  # whether a slot must never have two processes
     is_pinned: bool = False  # whether it can only wait for its node
+    owner: str | None = None  # for a sidecar: the options of the service whose network it uses
 
 
 _STOP_FIRST = "--update-order stop-first --rollback-order stop-first"
@@ -40,6 +44,12 @@ SHAPES = {
     "shared": Shape(f"{_STOP_FIRST} {_SHARED}", stop_s=8, is_single_writer=True),
     "shared-grace": Shape(f"{_STOP_FIRST} {_SHARED}", loss_grace_s=300, is_single_writer=True),
     "grace-trio": Shape(f"--replicas 3 {_STOP_FIRST}", loss_grace_s=300, is_single_writer=True),
+    "sidecar": Shape("", is_single_writer=True, owner=""),
+    "sidecar-stop-first": Shape(_STOP_FIRST, is_single_writer=True, owner=_STOP_FIRST),
+    "sidecar-start-first": Shape("", is_single_writer=True, owner=_START_FIRST),
+    "sidecar-volume": Shape(
+        "--mount src=data,dst=/data", is_single_writer=True, is_pinned=True, owner=""
+    ),
 }
 
 OPERATIONS = {
@@ -52,6 +62,7 @@ OPERATIONS = {
     "drain-other": "node update --availability drain m2",
     "move": "service update --detach --constraint-add node.hostname!=m1 web",
     "join": "swarm join",
+    OWNER_UPDATE: "service update --detach --env-add A=1 s_vpn",
 }
 
 
@@ -111,10 +122,15 @@ def parse_case(line: str) -> Case:
 
 def draw_case(seed: int) -> Case:
     rng = random.Random(seed)
-    shape = rng.choice(list(SHAPES))
+    is_sidecar = seed >= FIRST_SIDECAR_SEED
+    shape = rng.choice(
+        [name for name, one in SHAPES.items() if (one.owner is not None) == is_sidecar]
+    )
+    operations = [name for name in OPERATIONS if name != OWNER_UPDATE]
+    operations += [OWNER_UPDATE] * 4 if is_sidecar else []
     last_s = 2 * SHAPES[shape].boot_s + 4
     faults = tuple(
         Fault(rng.choice(list(FAULTS)), machine, round(rng.uniform(-15, last_s), 1))
         for machine in rng.sample(MACHINES, rng.choice([1, 1, 2]))
     )
-    return Case(shape, rng.choice(list(OPERATIONS)), rng.choice(MACHINES), faults)
+    return Case(shape, rng.choice(operations), rng.choice(MACHINES), faults)

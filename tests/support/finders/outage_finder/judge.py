@@ -15,6 +15,8 @@ def findings(case: Case) -> Iterator[str]:
     outcome = play(case)
     for write in sorted(outcome.missed_wake_ups):
         yield f"missed wake-up: {write}"
+    for text in outcome.escapes:
+        yield f"escape: {text}"
     if not outcome.has_settled and play(case._replace(faults=())).has_settled:
         yield "unfinished: the operation does not end after the faults"
     if outcome.outage_s > SLACK_S and outcome.outage_s > (budget_s := _outage_budget_s(case)):

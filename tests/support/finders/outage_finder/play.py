@@ -5,12 +5,15 @@ import dataclasses
 import functools
 
 from common.model.cluster import Cluster
+from common.model.extension_labels import NETWORK_OF, STACK
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from tests.support.cluster import visitors
 from tests.support.cluster.cluster import SimulatedCluster, simulated_cluster
 from tests.support.cluster.registry import Program
+from tests.support.cluster.shim import Process
+from tests.support.cluster.sidecars import escapes
 from tests.support.finders.outage_finder.case import FAULTS, OPERATIONS, SHAPES, Case, Fault
 from tests.support.finders.outage_finder.wake_ups import watch_for_missed_wake_ups
 from tests.support.simulation.virtual_time import VirtualTimeLoop
@@ -27,6 +30,7 @@ class Outcome:
     no_quorum_s: float = 0
     stop_orders: dict[str, float] = dataclasses.field(default_factory=dict)  # by task id
     missed_wake_ups: set[str] = dataclasses.field(default_factory=set)
+    escapes: list[str] = dataclasses.field(default_factory=list)  # of a sidecar
     has_settled: bool = False
     ends_in_outage: bool = False
     timeline: list[tuple[float, str]] = dataclasses.field(default_factory=list)
@@ -52,7 +56,9 @@ async def _play(case: Case) -> Outcome:
             await asyncio.gather(_operate(cluster, case, lead_s), *faults)
             quiet_s = SHAPES[case.shape].boot_s + SHAPES[case.shape].stop_s + 5
             outcome.has_settled = await cluster.settle(quiet_s, deadline_s=150)
-            outcome.ends_in_outage = not visitors.serving(cluster)
+            outcome.ends_in_outage = not _serving(cluster)
+            if SHAPES[case.shape].owner is not None:
+                outcome.escapes += escapes(cluster, "web", "s_vpn")
             for watcher in watchers:
                 watcher.cancel()
     return outcome
@@ -66,7 +72,13 @@ async def _prepare(cluster: SimulatedCluster, case: Case) -> None:
     options = shape.options.format(shared=cluster.shared)
     if shape.loss_grace_s:
         options += f" --loss-grace {shape.loss_grace_s}s"
-    await cluster.shoal(f"service create --name web --publish 8080:80 {options} web:1")
+    network = "--publish 8080:80"
+    if shape.owner is not None:
+        stack = f"--label {STACK}=s"
+        cluster.registry.push("vpn:1", Program(ports=()))
+        await cluster.shoal(f"service create -d --name s_vpn {stack} {network} {shape.owner} vpn:1")
+        network = f"{stack} --label {NETWORK_OF}=vpn"
+    await cluster.shoal(f"service create --name web {network} {options} web:1")
     if case.operation == "rollback":
         await cluster.shoal("service update --env-add A=0 web")
     wanted = cluster[case.leader]
@@ -104,14 +116,18 @@ async def _cause(cluster: SimulatedCluster, fault: Fault, lead_s: float) -> None
             await work
 
 
+def _serving(cluster: SimulatedCluster) -> list[Process]:
+    return [process for process in visitors.serving(cluster) if process.service == "web"]
+
+
 def _has_quorum(cluster: SimulatedCluster) -> bool:
     return sum(bool(machine.is_responsive and machine.manager) for machine in cluster.machines) > 1
 
 
 async def _measure(cluster: SimulatedCluster, outcome: Outcome, now_s: float) -> None:
     while True:
-        serving = visitors.serving(cluster)
-        slots = [process.name for process in cluster.running()]
+        serving = _serving(cluster)
+        slots = [process.name for process in cluster.running("web")]
         if not serving:
             outcome.outage_s += _SAMPLE_S
         if len(set(slots)) < len(slots):
@@ -137,5 +153,5 @@ def _describe_store(cluster: SimulatedCluster) -> str:
         for task in view.find(Task)
         if not task.status.state.has_ended
     )
-    update = view.find(Service)[0].update_status
+    update = view.find(Service, name="web")[0].update_status
     return f"{nodes}; {tasks.lower()}; {update.message if update else ''}"

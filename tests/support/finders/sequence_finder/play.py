@@ -8,6 +8,7 @@ from unittest.mock import patch
 from manager.deployments import deployer, history, progress_stream
 from tests.support.cluster.cluster import SimulatedCluster, simulated_cluster
 from tests.support.cluster.shim import Process
+from tests.support.cluster.sidecars import escapes
 from tests.support.finders.sequence_finder.project import DATA, READ_PATHS, Project
 from tests.support.finders.sequence_finder.steps import split
 
@@ -42,6 +43,8 @@ async def play(steps: Sequence[str], *, with_detours: bool) -> list[Outcome]:
                 edits[verb](*arguments)
             else:
                 outcomes.append(await user.take(step))
+        for name in ("shop_worker", "shop_migrate") if "sidecar" in features else ():
+            assert not (found := list(escapes(cluster, name, "shop_db"))), found
         return outcomes
 
 
@@ -72,6 +75,8 @@ class _User:
         deployments = history.list_deployments(cluster.view(), "shop")
         self._deployments.append(deployments[0].number if deployments else 0)
         touched = {*cluster.started[started:], *running.difference(cluster.running())}
+        # A sidecar has to follow its owner, whichever services the command names.
+        touched = {process for process in touched if process.network_owner not in touched}
         bare = (process for process in cluster.running() if not process.path(_OWN_FILE).exists())
         return Outcome(
             step, exit_code, output, self._facts(), set(map(_key, touched)), set(map(_key, bare))

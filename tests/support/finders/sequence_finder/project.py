@@ -79,6 +79,9 @@ class Project:
             web["depends_on"]["migrate"] = {"condition": "service_completed_successfully"}
         if "global" in self._features:
             worker["deploy"] = {"mode": "global"}
+        if "sidecar" in self._features:
+            for name in entries.keys() & {"worker", "migrate"}:
+                entries[name]["network_mode"] = "service:db"
         if "replicas" in self._features:
             web["deploy"] = {"replicas": 2}
         if "mounts" in self._features:

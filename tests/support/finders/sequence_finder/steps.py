@@ -16,6 +16,7 @@ each:SERVICES        a detour: stack deploy for each of these, and then of the o
 import random
 from collections.abc import Iterator
 
+from tests.support.finders.arguments import FIRST_SIDECAR_SEED
 from tests.support.finders.sequence_finder.project import FEATURES, FILES, VARIABLES, service_names
 
 DETOURS = ("stop", "down", "each")
@@ -40,6 +41,8 @@ def simpler(step: str) -> Iterator[str]:
 def draw_steps(seed: int) -> list[str]:
     rng = random.Random(seed)
     features = [feature for feature in FEATURES if rng.random() < 0.4]
+    if seed >= FIRST_SIDECAR_SEED:
+        features = [*(feature for feature in features if feature != "global"), "sidecar"]
     services = service_names(features)
 
     def edit() -> str:

@@ -39,9 +39,12 @@ class Entry:
     label: str = ""  # shoal.volumes
     env: str = ""
     backup: str = ""
+    owner: str = ""  # of a sidecar
 
     def spec(self) -> ServiceSpec:
         own = {labels.STACK: STACK} | ({labels.VOLUMES: self.label} if self.label else {})
+        if self.owner:
+            own[labels.NETWORK_OF] = self.owner
         if self.backup:
             own |= {labels.BACKUP: "0 3 * * *", labels.BACKUP_BY: BACKUPS.name}
         mounts = tuple(map(_mount, self.mounts.split(",")))
@@ -111,6 +114,7 @@ USUAL = {
     "new": Entry("new", "postgres:17", "rows2"),  # gets a dump of it, as in an upgrade
     "web": Entry("web", "web:1", "uploads"),
     "worker": Entry("worker", "worker:1", "uploads"),
+    "agent": Entry("agent", "agent:1", "uploads", owner="db"),
     "report": Entry("report", "report:1", "data:ro"),
     "queue": Entry("queue", "queue:1", "part-N", replicas="2"),
     "files": Entry("files", "files:1", "/srv/files"),

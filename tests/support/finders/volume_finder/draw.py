@@ -3,6 +3,8 @@
 import random
 from collections.abc import Callable
 
+from tests.support.finders.arguments import FIRST_SIDECAR_SEED
+
 STEPS = 25
 # The services of a stack, and the volumes that they begin with
 STACKS = (
@@ -16,6 +18,7 @@ STACKS = (
     (("queue",), ("part-1", "part-2")),
     (("files",), ("/srv/files",)),
 )
+SIDECAR_STACKS = ((("db", "agent"), ("data", "uploads")),)
 LABELS = ("", "", "home", "home", "anywhere", "per-node", "shared")
 PAUSES = ("0.01", "0.15", "0.3", "1", "2.5", "2.65", "6", "10")
 
@@ -23,7 +26,9 @@ PAUSES = ("0.01", "0.15", "0.3", "1", "2.5", "2.65", "6", "10")
 class _Draw:
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
-        self.services, self.volumes = self.rng.choice(STACKS)
+        self.services, self.volumes = self.rng.choice(
+            SIDECAR_STACKS if seed >= FIRST_SIDECAR_SEED else STACKS
+        )
         self.edits = 0
 
     def pick(self, *choices: str) -> str:

@@ -208,7 +208,7 @@ def test_an_invalid_service_option_is_refused_with_advice(
         ("command: run \u2013v", "command: a long dash in place of - is letter 5"),
         ("links: [db:web]", "links: db:web is left out: give the service that name"),
         ("build: .", "build: is not built without --build, as there is no "),
-        ("network_mode: 'service:vpn'", "network_mode: service:vpn is left out"),
+        ("network_mode: 'container:vpn'", "network_mode: container:vpn is left out"),
         ("network_mode: host\nnetworks: [default]", "network_mode: host is left out: the"),
         ("networks: {default: {ipv4_address: 10.0.0.2}}",
          "networks.default.ipv4_address: is left out: the cluster gives addresses"),
