@@ -16,7 +16,8 @@ from common.model.sidecars import owner_key
 from common.model.task import Placement, Task
 from common.model.volume import is_bind_record_name
 from common.reason_codes import NO_CAUSE, Cause, Reason
-from manager.queries import kept_files, sidecars
+from common.volumes.service_kind import classify_service
+from manager.queries import sidecars
 from manager.queries.nodes import constraints_allow, hostname_or_id, was_ever_placed
 from manager.scheduler.data_locality import choose_node_with_data
 from manager.scheduler.filters import (
@@ -195,7 +196,7 @@ class SidecarPlacement:
         """Return the node of a stateful service that has its data in its container, or ""."""
         if not self.stacks.stays_with_files(service.spec) or not self._waits_for_files(service):
             return ""
-        if not kept_files.has_own_files(service) or homes.locate_all(self.tx, service, 1):
+        if not classify_service(service).is_stateful or homes.locate_all(self.tx, service, 1):
             return ""
         last = self._last_node(service)
         is_known = self.tx.get(Node, last) is not None
