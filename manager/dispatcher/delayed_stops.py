@@ -94,8 +94,8 @@ class DelayedStops:
 
     async def wait_until_applied(
         self, tasks: Collection[Task], node_ids: Collection[str], timeout_s: float
-    ) -> bool:
-        """Wait until the tables of these nodes have `tasks`. Return False after `timeout_s`."""
+    ) -> None:
+        """Wait until the tables of these nodes have `tasks`, but at most `timeout_s`."""
 
         def is_known(task: Task) -> bool:
             known = self._assignments.index.tasks.get(task.id)
@@ -112,8 +112,6 @@ class DelayedStops:
             await _poll(lambda: self._batches > batches or not self._assignments.is_dirty)
             sequences = {node_id: self.last_sent(node_id) for node_id in node_ids}
             await _poll(lambda: all(has_applied(*item) for item in sequences.items()))
-            return True
-        return False
 
     def on_applied(self, node_id: str, applied: Applied) -> None:
         if applied.proxy_lags:

@@ -6,7 +6,7 @@ may need several of its services. A new leader finds them in the store, and coun
 
 import asyncio
 import dataclasses
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Protocol
 
@@ -31,9 +31,8 @@ from manager.store.watch import WatchLagged
 from manager.verdicts import front_rounds, fronts
 from manager.verdicts.front_rounds import FailedRound
 
-# Together, these two leave a second of the five within which the visitors have to be back.
-_SWITCH_S = 1.0
-_SILENCE_S = 3.0
+_SWITCH_S = 0.2  # between the requests while a busy node switches
+_SILENCE_S = 3.0  # leaves two seconds of the five within which the visitors have to be back
 _PROOFS_S = 5.0  # a slow page gives fewer proofs
 _WATCH_S = 2.0  # between the requests while a new task starts
 
@@ -43,7 +42,7 @@ class EndpointTables(Protocol):
 
     async def wait_until_applied(
         self, tasks: Collection[Task], node_ids: Collection[str], timeout_s: float
-    ) -> bool: ...
+    ) -> None: ...
 
 
 @dataclasses.dataclass(slots=True)
@@ -143,7 +142,8 @@ class _StackCheck:
         if not failed:
             await self._write(_accept, self._tried)
             return
-        await self._switch(_use_old, ANSWER_S)
+        await self._write(_use_old)
+        await self._wait_for_nodes(ANSWER_S)
         failed_with_old = {page.name for page in await self._find_failures(failed, trials)}
         regressions = [page for page in failed if page.name not in failed_with_old]
         self._failed_before &= failed_with_old
@@ -173,14 +173,27 @@ class _StackCheck:
         self._tried = set(trials.by_new_task)
 
     async def _ask_new_tasks(self, trials: _Trials) -> list[RouteStatus]:
-        """Return the pages that fail. A node that lags may still get good ones from old tasks."""
-        deadline = loop_time() + http_probe.WARM_UP_S
-        while pages := self._pages(trials):
-            is_switched = await self._switch(_use_new, _SWITCH_S)
-            failed = await self._find_failures(pages, trials)
-            if failed or is_switched or loop_time() >= deadline:
-                return failed
-        return []
+        """Return the pages that fail.
+
+        Good answers count only once the nodes have switched. A bad one counts at once, because
+        visitors get it, too.
+        """
+        pages = self._pages(trials)
+        if not pages:
+            return []
+        await self._write(_use_new)
+        began = loop_time()
+        async with asyncio.TaskGroup() as group:
+            switch = group.create_task(self._wait_for_nodes(http_probe.WARM_UP_S))
+            await asyncio.wait([switch], timeout=_SWITCH_S)
+            while not switch.done():
+                self._monitor.start_probes(self._store.view(), pages)
+                await asyncio.wait([switch], timeout=_SWITCH_S)
+                results = filter(None, (self._monitor.pages.results.get(p.name) for p in pages))
+                if failed := [r.value for r in results if r.failures and r.sent_at >= began]:
+                    switch.cancel()
+                    return failed
+        return await self._find_failures(pages, trials)
 
     async def _find_failures(
         self, pages: Sequence[RouteStatus], trials: _Trials
@@ -201,9 +214,8 @@ class _StackCheck:
                 return failed
         return []
 
-    async def _switch(self, change: Callable[[Trial], Trial], timeout_s: float) -> bool:
-        """Return whether the nodes of the fronts have followed the change in time."""
-        await self._write(change)
+    async def _wait_for_nodes(self, timeout_s: float) -> None:
+        """Wait until the nodes of the fronts know which tasks are on standby."""
         trials = self._read()
         node_ids = {
             task.node_id
@@ -212,25 +224,27 @@ class _StackCheck:
             if task.status.is_up
         }
         tasks = [task for trial in trials.by_new_task.values() for task in trial]
-        return await self._tables.wait_until_applied(tasks, node_ids, timeout_s)
+        await self._tables.wait_until_applied(tasks, node_ids, timeout_s)
 
     async def _write(
         self, change: Callable[[Trial], Trial], only: Collection[str] | None = None
     ) -> None:
         """Change the trials that are still open, or `only` those of some new tasks."""
 
-        def write_batch(tx: Tx) -> bool:
-            for task_id, trial in _read_trials(tx, self._stack).by_new_task.items():
-                if tx.is_full:
-                    return False
-                if only is None or task_id in only:
-                    for task in change(trial):
-                        if task not in trial:
-                            tx.put(task)
-            return True
+        def changes(view: View) -> Iterator[Trial]:
+            for task_id, trial in _read_trials(view, self._stack).by_new_task.items():
+                if (only is None or task_id in only) and (changed := change(trial)) != trial:
+                    yield changed
 
-        while not await self._store.update(write_batch):
-            pass
+        def write_batch(tx: Tx) -> None:
+            for trial in changes(tx):
+                tx.put(trial.old)
+                tx.put(trial.new)
+                if tx.is_full:
+                    break
+
+        while any(changes(self._store.view())):
+            await self._store.update(write_batch)
 
     async def _pause(self, seconds: float) -> None:
         """Wait, unless another trial begins: its new task has visitors."""
