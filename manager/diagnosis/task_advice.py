@@ -136,12 +136,13 @@ def explain_dependencies(view: View, service: Service) -> Advice:
     unmet = dict(dependencies.find_unmet(view, service))
     kept = ",".join(f"{d.name}:{d.condition}" for d in settings.depends_on if d not in unmet)
     without = "do not wait for it: " + service_update_command(service, "--depends-on", kept)
-    # A sidecar cannot do without its owner.
-    instead = () if any(dep.is_owner for dep in unmet) else (without,)
+    if any(dep.is_owner for dep in unmet):  # a sidecar cannot do without its owner
+        name = service.spec.name
+        without = f"do without {name}: " + command("service", "scale", f"{name}=0")
     if missing := format_names(
         shlex.quote(dep.name) for dep, found in unmet.items() if found is None
     ):
-        return Advice((), (f"create the service {missing}", *instead))
+        return Advice((), (f"create the service {missing}", without))
     for owner in (found for dep, found in unmet.items() if dep.is_owner and found):
         reasons = (f"it uses the network of {owner.spec.name}, which does not run",)
         if owner.stopped_at is not None:
@@ -162,7 +163,7 @@ def explain_dependencies(view: View, service: Service) -> Advice:
             way = f"fix {name} first; see: " + command("why", name)
             # Without its migration, new code would run against the old data.
             is_needed = any(dep.condition == "completed" for dep in unmet)
-            ways = (way,) if is_needed else (way, *instead)
+            ways = (way,) if is_needed else (way, without)
             return Advice((f"{name} will not become ready by itself",), ways)
         if any(map(_is_slow_to_start, view.find(Task, service_id=other.id))):
             name = other.spec.name

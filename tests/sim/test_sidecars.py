@@ -93,8 +93,10 @@ async def test_a_node_without_managers_restarts_both_in_order():
         app = await pair(cluster)
         assert app.started_s >= app.network_owner.started_s + 2
         app.network_owner.exit(1)
-        await cluster.until(lambda: not app.is_running)
+        await asyncio.sleep(2)
+        assert app.is_stopping
         cluster["w1"].kill_daemon()
+        app.exit(0)
         await cluster["w1"].start()
         app = await pair(cluster)
         await cluster["m1"].start()
@@ -191,6 +193,19 @@ async def test_a_job_that_loses_its_network_fails_and_is_not_repeated():
         only_process(cluster, "s_vpn").exit(1)
         await asyncio.sleep(30)
         assert task_states(cluster, "s_app") == ["failed"]
+
+
+@pytest.mark.release_check
+async def test_a_release_of_the_owner_fails_if_its_sidecar_does_not_come_back():
+    def break_app(process):
+        if process.network_owner:
+            process.program = Program(boot_s=5, exits_after_s=1, exit_code=1)
+
+    async with tunnel_cluster() as cluster:
+        cluster.registry.push("app:1", WORKER)
+        await up(cluster, {"ports": []})
+        cluster.on_start = break_app
+        assert "s_app" in await up(cluster, {"ports": [], "image": "vpn:2"}, code=1)
 
 
 async def test_other_shapes_are_refused():

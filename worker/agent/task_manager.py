@@ -311,7 +311,7 @@ class TaskManager:
             case TaskStep.STOP:
                 await self._stop()
             case TaskStep.STOP_SIDECAR:
-                await self._stop_sidecar()
+                await self._stop_sidecar(seen)
             case TaskStep.REPORT_SHUTDOWN:
                 await self._close_files()
                 reason = Reason.BUSY if self.status.reason is Reason.BUSY else Reason.NONE
@@ -365,8 +365,11 @@ class TaskManager:
         finally:
             self._sidecars.open(self.task.id)  # an unhealthy task may recover after a failed stop
 
-    async def _stop_sidecar(self) -> None:
+    async def _stop_sidecar(self, seen: ObservedContainer | None) -> None:
         """Stop it until its owner's container runs again, or the leader replaces both."""
+        if self.task.job_iteration is None:
+            # First, so that the next daemon does not take its exit for the end of its work.
+            self._set_state(TaskState.STARTING, "starting", seen, "", Reason.AWAITING_OWNER)
         await self._executor.stop(self.task)
         seen = self._executor.container_state(self.task.id)
         if self.task.job_iteration is not None:
@@ -375,7 +378,6 @@ class TaskManager:
             self._set_state(TaskState.FAILED, "", seen, err, Reason.OTHER)
         else:
             self._revive, self._listen_since, self._check_since = True, None, None
-            self._set_state(TaskState.STARTING, "starting", seen, "", Reason.AWAITING_OWNER)
 
     async def _await_owner(self, blocker: str, seen: ObservedContainer | None) -> None:
         state = min(self.status.state, TaskState.STARTING)  # after a reboot, it is not up

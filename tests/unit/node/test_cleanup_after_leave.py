@@ -10,6 +10,7 @@ import pytest
 from common.clock import SystemClock
 from common.config import DaemonConfig
 from common.errors import NotFound, Unavailable
+from common.model.container import HostConfig
 from node.worker import Worker
 from worker.network.model import Attachment, Sandbox
 from worker.prune_protection import ResourcesUsedByTasks
@@ -33,7 +34,14 @@ class Machine:
     def list(self, *, all: bool) -> list[SimpleNamespace]:
         assert all, "stopped ones go as well"
         return [
-            SimpleNamespace(id=id, name=id, task_id=owner, sandbox=None if owner else self.sandbox)
+            SimpleNamespace(
+                id=id,
+                name=id,
+                task_id=owner,
+                host_config=HostConfig(),
+                has_process=True,
+                sandbox=None if owner else self.sandbox,
+            )
             for id, owner in self.containers.items()
         ]
 
