@@ -36,7 +36,10 @@ def with_summaries(view: View, problems: Sequence[Problem]) -> list[Problem]:
         members = [problem for problem in marked if problem.caused_by == node_id]
         if len(members) < 2:
             continue
-        summary = _outage_summary(view, down, members) if down else _restore_summary(view, members)
+        # The node's own remedy would tell one stack to give up the newer files of all stacks.
+        summary = _restore_summary(view, members)
+        if summary is None and down is not None:
+            summary = _outage_summary(view, down, members)
         marked[marked.index(members[0])] = replace(members[0], summary=summary)
     return marked
 
@@ -158,7 +161,7 @@ def _is_one_command(way: Remedy) -> bool:
 
 
 def _restore_summary(view: View, members: Sequence[Problem]) -> Problem | None:
-    """Sum up the newer files on a node that runs again, or has been removed."""
+    """Sum up the newer files on a node, if `members` are about nothing else."""
     if not all(_restored_volumes([problem]) for problem in members):
         return None
     node_id = members[0].caused_by

@@ -17,6 +17,7 @@ from manager.backups.restore.node_recovery import NodeRecovery
 from manager.backups.restore.request import RestoreRequest
 from manager.diagnosis.checks import run_checks
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.diagnosis.shared_causes import with_summaries
 from manager.volume_rules.change_warnings import volume_warnings
 from tests.support.fakes.memory_proposer import LoopClock
 from tests.unit.manager.backups.repository import error_of, nodes
@@ -129,6 +130,9 @@ async def test_the_newer_files_of_a_node_are_one_message(disks, nodes, shop, is_
     [warning] = {text for each in view.all(Service) for text in volume_warnings(view, each)}
     for text in (first.summary.remedy, warning):
         assert "shoal volume forget --from n1 shop_db shop_files shop_logs" in text
+    of_web, _ = with_summaries(view, [each for each in (first, *others) if each.name == "shop_web"])
+    assert of_web.summary.severity == "warning"
+    assert "forget --from n1 shop_files shop_logs;" in of_web.summary.remedy
 
 
 @pytest.mark.parametrize("state", [NodeState.DOWN, NodeState.UNKNOWN, None])
