@@ -5,6 +5,7 @@ import contextlib
 
 import pytest
 
+from common.model.backups import BackupPlanCreate
 from common.model.cluster import Cluster
 from common.model.node import NodeState
 from common.release_versions import FLOOR
@@ -17,10 +18,12 @@ from tests.sim.cluster.steps import (
     placing_on,
     until_node,
 )
+from tests.support.cluster.backup_repository import BackupRepository
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import only_process, runs_on, task_states
 from tests.support.cluster.registry import Program
 from tests.support.cluster.sidecars import escapes
+from tests.unit.manager.backups.repository import KIT, error_of
 
 VPN = {"image": "vpn:1", "ports": ["8080:80"]}
 APP = {"image": "app:1", "network_mode": "service:vpn"}
@@ -130,6 +133,25 @@ async def test_it_waits_for_its_volume_and_then_fetches_its_owner():
         assert "s_data" in (await cluster.attempt("why s_app")).output
         await cluster["w1"].start()
         assert (await pair(cluster)).machine.name == "w1"
+
+
+@pytest.mark.release_check
+async def test_a_recovery_restores_the_volumes_of_both_on_one_node(monkeypatch):
+    async with tunnel_cluster(workers=2) as cluster:
+        BackupRepository(monkeypatch)
+        plan = BackupPlanCreate(kit=KIT, schedule="@yearly")
+        assert await error_of(cluster.manager.leader_components.plans.enable(plan)) == ""
+        async with placing_on(cluster, "w1"):
+            await up(cluster, KEYS, DATA)
+        app = await pair(cluster)
+        app.write("/data/file", "kept")
+        app.network_owner.write("/keys/key", "kept")
+        await cluster.shoal("backup run s")
+        cluster["w1"].power_off()
+        await asyncio.sleep(60)
+        await cluster.shoal("node recover --yes --machine-is-off w1")
+        app = await pair(cluster)
+        assert app.read("/data/file") == app.network_owner.read("/keys/key") == "kept"
 
 
 @pytest.mark.release_check
