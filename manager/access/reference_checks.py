@@ -167,6 +167,8 @@ class ReferenceChecker:
 
     def _check_full_name(self, name: str, attachment: NetworkAttachmentConfig) -> None:
         """A full name wins over a `container_name`, and would take its clients."""
+        if "_" in name and self._is_own_name(name):
+            return  # STACK_SERVICE always belongs to that stack
         network = self._after.get(Network, attachment.target)
         owner = network.container_names.get(name.lower()) if network else None
         if owner is not None and not self._caller.can_access_stack(owner):

@@ -36,10 +36,30 @@ def decide_owners(view: View, network: Network) -> dict[str, str]:
             first, *others = _present_users(view, network, services, claimant) or {_stack(claimant)}
             if not others:  # an alias that several stacks share goes on leading to all of them
                 owners[name] = first
+        elif successor := _successor(network, services, name, owners[name]):
+            owners[name] = successor
     for service in services:
         if service.spec.name.lower() in owners:
             owners[service.spec.name.lower()] = _stack(service)
     return owners
+
+
+def _successor(network: Network, services: Sequence[Service], name: str, owner: str) -> str:
+    """Return the stack that gets `name` after its owner has chosen another one, or "".
+
+    It must have the name as an alias, too. Otherwise, a rename in production would send visitors
+    to a staging that had none.
+    """
+    claimant, *rivals = (service for service in services if _claim(service, network) == name)
+    aliases = _aliases(claimant, network)
+    if rivals or name not in aliases:
+        return ""
+    has_renamed = any(
+        _claim(service, network) and _aliases(service, network)[:1] == aliases[:1]
+        for service in services
+        if _stack(service) == owner
+    )
+    return _stack(claimant) if has_renamed else ""
 
 
 def table_aliases(service: Service, network: Network) -> tuple[str, ...]:
@@ -55,30 +75,50 @@ def table_aliases(service: Service, network: Network) -> tuple[str, ...]:
 
 def warnings(view: View, service: Service) -> Iterator[str]:
     """Say where other stacks do not reach `service` by its container name."""
-    for attachment in service.spec.task_template.networks:
+    name = service.spec.labels.get(CONTAINER_NAME, "").lower()
+    for attachment in service.spec.task_template.networks if name else ():
         network = view.get(Network, attachment.target)
-        if network is None or not (name := _claim(service, network)):
-            continue
-        owner = decide_owners(view, network).get(name)
-        if owner == _stack(service):
-            continue
-        is_visible = owner and view.find(Service, stack=owner)
-        other = f"stack {owner}" if is_visible else "another stack"
-        yield (
-            f"container_name {name} of {service.spec.name} is taken by {other} on network "
-            f"{network.spec.name}; use the name {service.spec.name} there, or choose another "
-            "container_name"
-        )
+        if network is not None and (obstacle := _obstacle(view, service, network, name)):
+            yield f"container_name {name} of {service.spec.name} {obstacle}"
+
+
+def _obstacle(view: View, service: Service, network: Network, name: str) -> str:
+    """Return why `name` does not lead to `service` on `network`, with the remedy, or ""."""
+    is_alias = name in _aliases(service, network)
+    place = f"on network {network.spec.name}"
+    if "." in name and not is_alias and _is_external(service, network):
+        return f"has a dot, so it resolves {place} only if you add it to aliases: there"
+    if not _claim(service, network):
+        return ""
+    owner = decide_owners(view, network).get(name)
+    if owner == _stack(service):
+        return ""
+    remedy = f"use the name {service.spec.name} there, or choose another container_name"
+    if owner is None:
+        return f"also leads to another stack {place}; {remedy}"
+    members = view.find(Service, stack=owner) if owner else ()
+    if any(_claim(member, network) == name for member in members):
+        remedy += ". To move the name here, give that stack another container_name"
+        remedy += "" if is_alias else f", and add {name} to this service's aliases:"
+    elif not members and not is_alias:
+        remedy += f". If that stack is removed, add {name} to this service's aliases:"
+    other = f"stack {owner}" if members else "another stack"
+    return f"is taken by {other} {place}; {remedy}"
 
 
 def _claim(service: Service, network: Network) -> str:
     """Return the name that `service` asks for on `network`, or ""."""
     name = service.spec.labels.get(CONTAINER_NAME, "").lower()
     # With a dot, it could hide a public name, tasks.SERVICE or SERVICE.NETWORK.
-    if not name or "." in name or len(name) > _LENGTH_MAX or network.is_node_local:
+    if not name or "." in name or len(name) > _LENGTH_MAX:
         return ""
-    is_external = network.spec.labels.get(STACK) != _stack(service)
-    return name if is_external and _aliases(service, network) else ""
+    return name if _is_external(service, network) else ""
+
+
+def _is_external(service: Service, network: Network) -> bool:
+    """Whether the compose file of `service` has `network` as an external overlay network."""
+    is_foreign = network.spec.labels.get(STACK) != _stack(service)
+    return is_foreign and not network.is_node_local and bool(_aliases(service, network))
 
 
 def _present_users(

@@ -3,6 +3,8 @@
 import contextlib
 import json
 
+import pytest
+
 from common.model.cluster import Cluster
 from common.model.service import Service
 from common.model.task import Task
@@ -77,6 +79,7 @@ async def test_a_role_takes_no_name_of_another_stack():
         services = {f"s{n}": PLAIN | {"container_name": name} for n, name in enumerate(names)}
         said = await deploy(cluster, "pr", services | {"blog-app": APP}, **role)
         assert "is taken by another stack" in said
+        assert "example.com of pr_s2 has a dot" in said
         assert await reached(cluster) == {"blog_app"}
         found = [await reached(cluster, name) for name in names]
         assert found == [{"blog_api"}, {"blog_api"}, set(), {"pr_s3"}]
@@ -116,3 +119,27 @@ async def test_stacks_of_the_last_release_get_the_name_without_a_restart():
             await deploy(cluster, stack, services)
             assert await reached(cluster) == {"blog_app"}
         assert len(cluster.started) == started
+
+
+@pytest.mark.parametrize("name", ["blog-app", "app"])
+async def test_production_gets_the_name_from_a_staging_that_was_first(name):
+    app = PLAIN | {"container_name": name}
+    async with cluster_with_proxy() as cluster:
+        await deploy(cluster, "staging", {"app": app})
+        said = await deploy(cluster, "blog", {"app": app})
+        assert "give that stack another container_name" in said
+        assert ("aliases:" in said) == (name != "app")
+        await deploy(cluster, "staging", {"app": app | {"container_name": "staging-app"}})
+        if name != "app":
+            assert not await reached(cluster, name)
+            app["networks"] = {"edge": {"aliases": [name]}}
+        assert "is taken" not in await deploy(cluster, "blog", {"app": app})
+        assert await reached(cluster, name) == {"blog_app"}
+
+
+async def test_a_container_name_keeps_no_role_from_the_names_of_its_stack():
+    services = {"app": PLAIN | {"container_name": "pr_app"}}
+    async with cluster_with_proxy() as cluster:
+        await deploy(cluster, "staging", services)
+        await deploy(cluster, "pr", services, caller=deploy_role("pr"))
+        assert await reached(cluster, "pr_app") == {"pr_app"}
