@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from common.model import proxy_network
 from common.model.alert import Incident, IncidentKind, ShortageKind
 from common.model.deployment import Deployment
 from common.model.extension_labels import STACK
@@ -67,6 +68,7 @@ def _are_neighbors(service: Service, other: Service) -> bool:
     if stack and stack == other.spec.labels.get(STACK):
         return True
     networks = {attachment.target for attachment in service.spec.task_template.networks}
+    networks.discard(proxy_network.NETWORK_ID)  # its tasks cannot reach each other
     return any(attachment.target in networks for attachment in other.spec.task_template.networks)
 
 

@@ -96,3 +96,16 @@ async def test_the_reboot_of_an_undeclared_database_is_not_blamed_on_a_release()
         assert "5xx" not in await output_of(cluster, "why")
         await serve(500, 70)
         assert "shoal stack rollback shop" in await output_of(cluster, "why")
+
+
+async def test_the_outage_of_another_site_excuses_no_release():
+    async with simulated_cluster(workers=1) as cluster:
+        await deploy(cluster, "blog", {"web": pinned("w1", "web", {"shoal.route": "blog.test:80"})})
+        for image in ("app:1", "app:2"):
+            await deploy(cluster, "shop", {"app": pinned("m1", image, ROUTE)})
+        await cluster["w1"].shut_down()
+        change_program(only_process(cluster, "shop_app"), http_status=500)
+        for _ in range(80):
+            cluster.proxies.visit("shop.test", at="m1")
+            await asyncio.sleep(1)
+        assert "shoal stack rollback shop" in await output_of(cluster, "why")
