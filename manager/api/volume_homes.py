@@ -140,7 +140,7 @@ def _concerned(
 ) -> tuple[str, list[Service]]:
     """Return the id of the node `source`, or "", and the services that a command changes."""
     moves = (service.volume_move for service in view.find(Service, moved_volume=volume))
-    if any(move is not None and move.blocks_tasks for move in moves):
+    if any(move is not None and move.locks_volumes for move in moves):
         raise Conflict(f"volume {volume} is being moved or restored; wait until that is done")
     record = records.get(view, volume)
     used = records.copies_in_use(view, record)

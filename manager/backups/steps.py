@@ -531,7 +531,7 @@ def blocking_operation(group: Sequence[CoveredVolume], view: View) -> str:
         one.volume
         for one in group
         for service in view.find(Service, moved_volume=one.volume)
-        if service.volume_move is not None and service.volume_move.blocks_tasks
+        if service.volume_move is not None and service.volume_move.locks_volumes
     )
     return next((f"the move or restore of volume {name}" for name in held), "")
 

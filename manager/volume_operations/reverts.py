@@ -150,7 +150,7 @@ def _check_idle(view: View, volume: str, new: Node) -> None:
     """Raise Conflict if a change holds the volume's tasks, or is about to rename it on `new`."""
     for service in view.find(Service, moved_volume=volume):
         move = service.volume_move
-        if move is not None and (move.blocks_tasks or move.source == new.id):
+        if move is not None and (move.locks_volumes or move.source == new.id):
             raise Conflict(
                 f"volume {volume} is being moved or restored; "
                 f"{move_plan.unfinished_move_hint(view, move)}"

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from common.errors import Unavailable
 from common.model.extension_labels import STATEFUL
 from common.model.node import Node
 from common.model.service import Service
@@ -79,3 +80,34 @@ async def test_a_slow_download_holds_no_new_task_back_and_fails_without_a_stop(d
     assert "away. Nothing was restored" in await error_of(reports)
     assert running(disks) == {new}
     assert nodes.store.view().find(Service)[0].volume_move is None
+
+
+async def test_the_damaged_files_do_not_become_the_newest_backup_meanwhile(disks, nodes):
+    reports = await prepare(disks, nodes)
+    nodes.seconds[RESTORE] = 600
+    while not (await anext(reports)).has_begun:
+        pass
+    assert "restore of volume files" in await nodes.run("files")
+    assert await error_of(reports) == ""
+
+
+@pytest.mark.parametrize("is_fetched", [False, True])
+async def test_a_new_leader_ends_the_restore_without_a_stop(disks, nodes, is_fetched):
+    def stay_silent(request):
+        if request.action == REPLACE_PATH:
+            raise Unavailable("no answer")
+
+    reports = await prepare(disks, nodes)
+    before = running(disks)
+    nodes.seconds[RESTORE] = 0 if is_fetched else 600
+    disks.refuses = stay_silent
+    await anext(reports)
+    await disks.rest()
+    await disks.change_leader()
+    actions = []
+    disks.refuses = lambda request: actions.append(request.action)
+    await asyncio.sleep(60)
+    assert "the leader has changed" in await error_of(reports)
+    assert (REPLACE_PATH in actions) == is_fetched
+    assert nodes.store.view().find(Service)[0].volume_move is None
+    assert running(disks) == before
