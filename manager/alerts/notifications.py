@@ -1,6 +1,7 @@
 """Decides which errors have lasted, which have ended, and how to say so. Does no I/O."""
 
 import re
+import textwrap
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -16,6 +17,7 @@ ALERT_AFTER_S = 60.0  # shorter errors are part of each deployment or reboot
 QUIET_S = 180.0  # an error that returns within this time has not ended
 TOLD_MAX = 200  # so many are stored, in one entry of the Raft log; a new leader repeats the others
 LINES_MAX, LINE_MAX = 8, 200  # Discord refuses more than 2,000 characters
+_SINGLE_ENDS_MAX = 3
 _BLIND = Problem(
     severity="error",
     kind="cluster",
@@ -139,8 +141,18 @@ class ErrorTracker:
         for key, problem in new.items():
             shown.setdefault(problem.caused_by if problem.summary else key, problem)
         lines = [line for problem in shown.values() for line in _lines(problem.summary or problem)]
-        lines += [f"ended: {name} has had no error for {QUIET_S / 60:g} minutes" for name in ended]
+        lines += _end_lines(list(ended))
         return Notification(tuple(lines), tuple(kept), new)
+
+
+def _end_lines(names: Sequence[str]) -> list[str]:
+    """Many names share a line, as after the return of a machine."""
+    rest = f"had no error for {QUIET_S / 60:g} minutes"
+    if len(names) > _SINGLE_ENDS_MAX:
+        width = LINE_MAX - len(f"ended:  have {rest}")
+        rows = textwrap.wrap(", ".join(names), width, break_on_hyphens=False)
+        names = [row.removesuffix(",") for row in rows]
+    return [f"ended: {row} {'have' if ',' in row else 'has'} {rest}" for row in names]
 
 
 def _lines(problem: Problem) -> list[str]:

@@ -275,3 +275,11 @@ async def test_a_receiver_gets_the_pause_that_it_asks_for(heard):
     assert heard.posts == 1
     heard.error = ""
     assert len((await heard.after(200))[0]) == 1
+
+
+def test_many_ends_share_a_line():
+    many = [error(name) for name in "abcdefghi"]
+    errors = notifications.ErrorTracker(0, ())
+    _, told = told_in(errors, lambda _: many, (), range(0, 150, 15))
+    said, _ = told_in(errors, lambda _: [], told, range(150, 600, 15))
+    assert said == ["ended: a, b, c, d, e, f, g, h, i have had no error for 3 minutes"]
