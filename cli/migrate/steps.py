@@ -26,7 +26,7 @@ from cli.migrate.state import (
     read_original_placement,
     spec_labels,
 )
-from common.model.extension_labels import DEPENDS_ON, PUBLISH_OVER
+from common.model.extension_labels import DEPENDS_ON, NETWORK_OF, PUBLISH_OVER
 
 
 class StepKind(enum.Enum):
@@ -472,7 +472,8 @@ def _warm_up(
     for old in olds:
         lack = _lack(cluster, side, old.name, counts[old.name])
         states = {task.state for task in cluster.service_tasks(old.name)}
-        if not lack or states & {"failed", "complete"} or DEPENDS_ON in spec_labels(old.spec):
+        needs_others = spec_labels(old.spec).keys() & {DEPENDS_ON, NETWORK_OF}
+        if not lack or states & {"failed", "complete"} or needs_others:
             continue
         if not states & {"starting", "running"}:
             steps.append(MigrationStep(StepKind.WAIT, old.name, text=lack))

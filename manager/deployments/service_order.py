@@ -77,12 +77,7 @@ def prerequisites(
     # What the tasks of a service that has not started wait for anyway (`shoal.depends_on`)
     gates: dict[str, set[str]] = {}
     declared = _edges(specs)
-    # A sidecar gets its spec with its owner, whose new task may wait for the sidecar's port.
-    owners = {
-        spec.name: f"{spec.labels.get(STACK)}_{spec.labels[NETWORK_OF]}"
-        for spec in specs
-        if NETWORK_OF in spec.labels and not spec.mode.is_job
-    }
+    owners = _unawaited_owners(specs, old, started)
     for name in TopologicalSorter(edges).static_order():
         nearest[name], gates[name] = set(), set()
         for other, condition in edges[name].items():
@@ -99,6 +94,25 @@ def prerequisites(
     }
     _follow_claims(found, specs, old, runs)
     return {spec.name: tuple(sorted(found.get(spec.name, ()))) for spec in specs}
+
+
+def _unawaited_owners(
+    specs: Sequence[ServiceSpec], old: Mapping[str, Service], started: Collection[str]
+) -> dict[str, str]:
+    """Return sidecar -> owner, for the sidecars that get their spec together with their owner.
+
+    The owner's new task may wait for the port of a sidecar. A job still waits for the owner, unless
+    that gets a new sidecar, which may not start before the job is done.
+    """
+    owners = {
+        spec.name: f"{spec.labels.get(STACK)}_{spec.labels[NETWORK_OF]}"
+        for spec in specs
+        if NETWORK_OF in spec.labels
+    }
+    jobs = {spec.name for spec in specs if spec.mode.is_job}
+    joined = {name for name in old if name in started and NETWORK_OF in old[name].spec.labels}
+    growing = {owners[name] for name in owners.keys() - jobs - joined}
+    return {name: owner for name, owner in owners.items() if name not in jobs or owner in growing}
 
 
 def _edges(specs: Sequence[ServiceSpec]) -> Edges:

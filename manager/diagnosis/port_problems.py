@@ -17,6 +17,7 @@ from common.protocol.problem import Problem
 from common.reason_codes import Reason
 from manager.diagnosis.advice import Advice, format_count, format_names, service_update_command
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
+from manager.diagnosis.sidecar_advice import unplaced_sidecar
 from manager.queries.nodes import hostname_or_id
 from manager.routes import baselines, port_status
 from manager.verdicts.port_checks import published_ports
@@ -40,6 +41,8 @@ def port_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         published = published_ports(task, service).get(fault.port)
         if node is None or node.status.state is NodeState.DOWN or not published:
             continue
+        if fault.kind == CLOSED and not fault.was_open and unplaced_sidecar(view, service):
+            continue  # the port may be that of the sidecar, which has an error of its own
         name = baselines.port_name(service, published, fault.port)
         is_expected = name in baselines.stored_answers(view, service.id)
         if _is_left_to_routes(fault, service, task, is_expected=is_expected):

@@ -22,6 +22,16 @@ def owner_node(view: View, task: Task) -> Node | None:
     return view.get(Node, target.node_id) if target is not None else None
 
 
+def unplaced_sidecar(view: View, owner: Service) -> str:
+    """Return the name of a sidecar that cannot start, and may have the owner's ports; or ""."""
+    for sidecar in sidecars.sidecars_of(view, owner.spec):
+        tasks = () if sidecar.spec.mode.is_job else view.find(Task, service_id=sidecar.id)
+        wanted = [task for task in tasks if task.desired_state.to_run]
+        if wanted and all(task.status.err and not task.node_id for task in wanted):
+            return sidecar.spec.name
+    return ""
+
+
 def explain_separation(view: View, service: Service, task: Task, node: Node) -> Advice | None:
     """Return the advice if something other than the scheduler's filters keeps it from `node`."""
     owner = f"{task.stack}_{owner_key(task.spec)}"

@@ -29,6 +29,7 @@ from manager.diagnosis.advice import (
     start_node_remedy,
 )
 from manager.diagnosis.placement_analyzer import PlacementAnalyzer
+from manager.diagnosis.sidecar_advice import unplaced_sidecar
 from manager.diagnosis.volume_change_problems import stalled_change_remedy
 from manager.orchestrator import dependencies, unavailable_nodes
 from manager.orchestrator.reconcile_state import (
@@ -95,7 +96,11 @@ def _causes(survey: PlacementAnalyzer, service: Service, tasks: Sequence[Task]) 
         yield _explain_never_healthy(service, stuck)
     if closed := [task for task in waiting if task.status.reason is Reason.NOT_LISTENING]:
         said = f"{closed[0].status.plain_error} ({format_count(len(closed), 'task')})"
-        yield Advice((said,), tuple(map(guess, _LISTEN)))
+        if sidecar := unplaced_sidecar(view, service):
+            way = f"fix {sidecar} first; see: " + command("why", sidecar)
+            yield Advice((said, f"its sidecar {sidecar} does not run"), (way,))
+        else:
+            yield Advice((said,), tuple(map(guess, _LISTEN)))
     if failing := [task for task in waiting if task.status.reason is Reason.BAD_RESPONSE]:
         said = f"{failing[0].status.plain_error} ({format_count(len(failing), 'task')})"
         yield Advice((said,), ("see its log: " + command("service", "logs", service.spec.name),))

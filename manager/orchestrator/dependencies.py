@@ -32,6 +32,7 @@ from msgspec.structs import replace
 
 from common.errors import Invalid
 from common.model.base import Version
+from common.model.extension_labels import BACKUP_OF, RUN_OF, SCHEDULE
 from common.model.node import Availability, Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task, TaskState, stack_from_labels
@@ -119,10 +120,11 @@ def wait_reasons(view: View, service: Service) -> WaitReasons:
                 holds_spec = True
             else:
                 tasks.append(Cause(Reason.DEPENDENCY_INCOMPLETE, text))
-        elif _awaits_update(service, dep) and not _is_up_to_date(view, found):
+        elif _awaits_update(view, service, dep, found):
             # First tasks that are still waiting should not start on what is being replaced.
             own = view.find(Task, service_id=service.id)
             is_new = bool(own) and all(task.waits_for for task in own)
+            is_new |= dep.is_owner and _runs_with_release(service)
             text = f"the update of service {dep.name}"
             (tasks if is_new else updates).append(Cause(Reason.DEPENDENCY, text))
     for dep, _ in _unmet_behind_jobs(view, service):
@@ -239,7 +241,7 @@ def find_unmet(view: View, service: Service) -> Iterator[tuple[Dependency, Servi
         elif not _is_met(view, found, dep):
             if dep.condition != "completed" or not _has_passed(view, service, found):
                 yield dep, found
-        elif _awaits_update(service, dep) and not _is_up_to_date(view, found):
+        elif _awaits_update(view, service, dep, found):
             yield dep, found
     yield from _unmet_behind_jobs(view, service)
 
@@ -316,8 +318,18 @@ def _cycle_error(view: View, own: Mapping[str, Service], start: Service) -> Inva
     )
 
 
-def _awaits_update(service: Service, dep: Dependency) -> bool:
-    return not dep.is_owner or service.spec.mode.is_job
+def _awaits_update(view: View, service: Service, dep: Dependency, other: Service) -> bool:
+    if dep.is_owner:
+        # The owner's update may need its sidecars. A job only avoids a task that is about to end.
+        task = sidecars.network_task(view, other) if service.spec.mode.is_job else None
+        if task is None or not is_task_outdated(other, task, view.get(Node, task.node_id)):
+            return False
+    return not _is_up_to_date(view, other)
+
+
+def _runs_with_release(job: Service) -> bool:
+    """Whether deployments start `job`. Other jobs have to run during a stuck update, too."""
+    return job.spec.labels.keys().isdisjoint((RUN_OF, SCHEDULE, BACKUP_OF))
 
 
 def _find_dependency(view: View, spec: ServiceSpec, dep: Dependency) -> Service | None:

@@ -1,9 +1,8 @@
 """Finds the services that depend on a changed service (the reverse of `shoal.depends_on`)."""
 
-from common.model.extension_labels import STACK
 from common.model.node import Node
 from common.model.service import Service
-from common.model.task import Task
+from common.model.task import Task, stack_from_labels
 from manager.orchestrator.dependencies import dependency_names
 from manager.orchestrator.reconcile_state import node_is_down
 from manager.orchestrator.sidecar_tasks import owner_keys
@@ -23,7 +22,7 @@ class DependencyIndex:
 
     def put(self, service: Service) -> None:
         """Add a new service to the index, or update a changed one."""
-        stack = service.spec.labels.get(STACK)
+        stack = stack_from_labels(service.spec.labels, service.spec.task_template)
         owners = (f"{stack}_{key}".lower() for key in owner_keys(service))
         wanted = list(dict.fromkeys([*dependency_names(service.spec), *owners]))
         if wanted == self._names.get(service.id, []):

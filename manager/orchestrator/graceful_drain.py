@@ -14,7 +14,9 @@ from msgspec.structs import replace
 
 from common.model.node import Availability, Node
 from common.model.service import Service
+from common.model.sidecars import owner_key
 from common.model.task import Task, TaskState
+from common.reason_codes import Reason
 from manager.orchestrator import dependencies, group_turns, node_waits, restart, update
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
@@ -189,7 +191,8 @@ def _is_needed(
 
 def can_start(view: View, service: Service, task: Task) -> bool:
     """Whether `task` is on its way, or waits for services that are."""
-    if not task.waits_for:
+    awaits_owner = owner_key(task.spec) and task.status.reason is Reason.DEPENDENCY
+    if not (task.waits_for or awaits_owner):
         return not (is_unassigned(task) and task.status.err)
     awaited = [
         (needed, list(filter(should_run, view.find(Task, service_id=needed.id))))

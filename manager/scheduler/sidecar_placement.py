@@ -6,6 +6,8 @@ as there is such a node.
 
 import dataclasses
 import datetime as dt
+from collections import Counter
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
@@ -57,7 +59,8 @@ def shares_network(view: View, task: Task) -> bool:
 
 def network_task_id(view: View, task: Task) -> str:
     """Return the value of `Task.network_task_id` for a task that gets its node."""
-    found = sidecars.network_task(view, sidecars.find_owner(view, task.stack, owner_key(task.spec)))
+    key = owner_key(task.spec)
+    found = sidecars.network_task(view, sidecars.find_owner(view, task.stack, key)) if key else None
     return found.id if found is not None else ""
 
 
@@ -116,40 +119,54 @@ class SidecarPlacement:
         if has_failed or status.reason is Reason.REBALANCING_FAILED:
             return False
         suitable = self._suitable(owner, task)
-        if task.node_id in (info.id for info in self._suitable(owner, task, even_if_absent=True)):
+        here = [i for i in self._suitable(owner, task, even_if_absent=True) if i.id == task.node_id]
+        if here:
+            if self._with_room(owner, task, here):
+                return False
+            suitable = self._with_room(owner, task, suitable)
+        if task.leaving:
+            return True
+        if not self._fits(task, suitable):
             return False
+        self.tx.put(replace(task, leaving=True))
+        return True
+
+    def _fits(self, task: Task, infos: list[NodeInfo]) -> bool:
+        """Whether one of the nodes can take `task`, once its cluster volumes are free."""
         filters = filters_for_task(task, self.nodes.required_resources(task), self.nodes)
         filters = [each for each in filters if each.need is not FilterKind.VOLUMES]
-        if not task.leaving and not any(passes_filters(filters, info) for info in suitable):
-            return False
-        if not task.leaving:
-            self.tx.put(replace(task, leaving=True))
-        return True
+        return any(passes_filters(filters, info) for info in infos)
 
     def _place_owner(self, service: Service, task: Task) -> tuple[str, Cause]:
         suitable = self._suitable(service, task)
         if not suitable:
             return self._place(service, task, None)
-        own_homes = (at.node_id for at in homes.locate_all(self.tx, service, task.slot, task.spec))
-        for among in () if any(own_homes) else self._preferences(service, task, suitable):
-            if among and (node_id := self._place(service, task, among)[0]):
-                return node_id, NO_CAUSE
+        if self._fits(task, with_room := self._with_room(service, task, suitable)):
+            suitable = with_room
+        if not any(at.node_id for at in homes.locate_all(self.tx, service, task.slot, task.spec)):
+            # Its last node has the files of the sidecars.
+            key, id = service_version_key(task), self._last_node(service)
+            last = [i for i in suitable if i.id == id and not i.recent_failure_count(key, self.now)]
+            if last and self._place(service, task, last)[0]:
+                return id, NO_CAUSE
         return self._place(service, task, suitable)
 
-    def _preferences(
-        self, service: Service, task: Task, suitable: list[NodeInfo]
-    ) -> tuple[list[NodeInfo], ...]:
-        """Return the last node, which has the sidecars' files, and those with room for all."""
-        key, last = service_version_key(task), self._last_node(service)
-        needs = [self.nodes.required_resources(t).amount for _, t in self._members(service, task)]
-        total = ResourceAmount(
-            nano_cpus=sum(need.nano_cpus for need in needs),
-            memory_bytes=sum(need.memory_bytes for need in needs),
-        )
-        return (
-            [i for i in suitable if i.id == last and not i.recent_failure_count(key, self.now)],
-            [i for i in suitable if all(map(i.has_capacity, (total, *needs)))],
-        )
+    def _with_room(self, owner: Service, task: Task, infos: list[NodeInfo]) -> list[NodeInfo]:
+        """Return the nodes on which other services leave room for the owner and its sidecars."""
+        needs = {
+            service.id: self.nodes.required_resources(like).amount
+            for service, like in self._members(owner, task)
+            if not service.spec.mode.is_job or self._has_work(service)
+        }
+
+        def has_room(info: NodeInfo) -> bool:
+            held = [one.amount for one in info.tasks.values() if one.service_id in needs]
+            return info.has_capacity(_difference(needs.values(), held))
+
+        return list(filter(has_room, infos))
+
+    def _has_work(self, job: Service) -> bool:
+        return any(not t.status.state.has_ended for t in self.tx.find(Task, service_id=job.id))
 
     def _members(self, owner: Service, task: Task) -> list[tuple[Service, Task]]:
         """Return the services that choose the node, each with a task like its next one."""
@@ -225,6 +242,17 @@ class SidecarPlacement:
         room = room_for_task(tx, nodes, task)
         placed, cause = place_tasks(nodes, [task], self.now, among=among, room=room)
         return placed.get(task.id, ""), cause
+
+
+def _difference(needed: Iterable[ResourceAmount], held: Iterable[ResourceAmount]) -> ResourceAmount:
+    nano_cpus = memory_bytes = 0
+    generic = Counter[str]()
+    for sign, amounts in (1, needed), (-1, held):
+        for amount in amounts:
+            nano_cpus += sign * amount.nano_cpus
+            memory_bytes += sign * amount.memory_bytes
+            generic.update({kind: sign * count for kind, count in amount.generic.items()})
+    return ResourceAmount(nano_cpus, memory_bytes, generic)
 
 
 def _limited_to(task: Task, among: list[NodeInfo]) -> Task:

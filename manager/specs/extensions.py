@@ -258,7 +258,8 @@ def validate_labels(spec: ServiceSpec) -> None:
     _check_backup(spec, found)
     _check_affinity(spec, found)
     _check_replicated(spec, found)
-    _check_sidecar(spec, found.network_of)
+    if not found.backup_of:  # a backup job is a copy of a job that was checked
+        _check_sidecar(spec, found.network_of)
     ports = spec.endpoint_spec.ports if spec.endpoint_spec is not None else ()
     if found.publish_at and any(port.publish_mode == "host" for port in ports):
         raise Invalid(

@@ -7,10 +7,11 @@ import pytest
 
 from common.model.backups import BackupPlanCreate
 from common.model.cluster import Cluster
-from common.model.node import NodeState
+from common.model.node import Node, NodeState
 from common.release_versions import FLOOR
 from manager.scheduler import sidecar_placement
 from tests.sim.cluster.steps import (
+    JOB,
     WORKER,
     deploy,
     deploy_role,
@@ -27,6 +28,7 @@ from tests.unit.manager.backups.repository import KIT, error_of
 
 VPN = {"image": "vpn:1", "ports": ["8080:80"]}
 APP = {"image": "app:1", "network_mode": "service:vpn"}
+ROUTED = {"ports": [], "deploy": {"labels": {"shoal.route": "shop.test:80"}}}
 CHECKED = {"healthcheck": {"test": ["CMD", "check"]}}
 AFTER_CHECK = {"depends_on": {"vpn": {"condition": "service_healthy"}}}
 DATA, KEYS = {"volumes": ["data:/data"]}, {"volumes": ["keys:/keys"]}
@@ -125,14 +127,17 @@ async def test_a_volume_move_takes_both_along(vpn):
 async def test_it_waits_for_its_volume_and_then_fetches_its_owner():
     async with tunnel_cluster(workers=1) as cluster:
         async with placing_on(cluster, "w1"):
-            await up(cluster, app=DATA)
+            await up(cluster, CHECKED, DATA)
         cluster["w1"].power_off()
         await cluster.until(lambda: runs_on(cluster, "s_vpn") == ["m1"])
         await asyncio.sleep(20)
         assert not cluster.running("s_app")
         assert "s_data" in (await cluster.attempt("why s_app")).output
+        await asyncio.sleep(60)
+        assert "published port" not in (await cluster.attempt("why")).output
         await cluster["w1"].start()
         assert (await pair(cluster)).machine.name == "w1"
+        await cluster.shoal("volume move s_data m1")
 
 
 @pytest.mark.release_check
@@ -171,14 +176,13 @@ async def test_a_new_constraint_moves_both_unless_they_contradict():
 
 @pytest.mark.release_check
 async def test_a_route_of_the_owner_leads_to_it_through_releases():
-    routed = {"ports": [], "deploy": {"labels": {"shoal.route": "shop.test:80"}}}
     async with tunnel_cluster() as cluster:
         await deploy(cluster, "s", {"vpn": {"image": "vpn:1"}})
-        await up(cluster, routed)
-        await up(cluster, routed | {"image": "vpn:2"}, {"image": "app:2"})
+        await up(cluster, ROUTED)
+        await up(cluster, ROUTED | {"image": "vpn:2"}, {"image": "app:2"})
         app = await pair(cluster)
         cluster.registry.push("vpn:3", Program(ports=(), exits_after_s=1, exit_code=1))
-        await up(cluster, routed | {"image": "vpn:3"}, {"image": "app:2"}, code=1)
+        await up(cluster, ROUTED | {"image": "vpn:3"}, {"image": "app:2"}, code=1)
         await asyncio.sleep(30)
         assert only_process(cluster, "s_app").network_owner is app.network_owner
         assert cluster.proxies.visit("shop.test").status == 200
@@ -297,3 +301,75 @@ async def test_a_node_of_the_last_release_gets_no_sidecar(monkeypatch):
         await asyncio.sleep(10)
         assert not cluster.running("s_app")
         assert "needs release 0.8.0" in await output_of(cluster, "service ps --no-trunc s_app")
+
+
+async def test_its_migration_does_not_wait_for_an_owner_that_waits_for_its_port():
+    after = {"depends_on": {"migrate": {"condition": "service_completed_successfully"}}}
+    others = {"migrate": APP | {"image": "job:1", "restart": "no"}}
+    async with tunnel_cluster() as cluster:
+        cluster.registry.push("job:1", JOB)
+        await deploy(cluster, "s", {"vpn": {"image": "vpn:1"}})
+        async with asyncio.timeout(60):
+            await up(cluster, ROUTED | {"image": "vpn:2"}, after, others=others)
+        [job] = [process for process in cluster.started if process.service == "s_migrate"]
+        assert job.network_owner is (await pair(cluster)).network_owner
+
+
+@pytest.mark.release_check
+@pytest.mark.parametrize("vpn", [{}, ROUTED])
+async def test_both_move_only_if_their_node_lacks_room_for_a_reservation(vpn):
+    async with tunnel_cluster(workers=1) as cluster:
+        memory = cluster.view().find(Node)[0].description.resources.memory_bytes
+
+        def reserving(percent):
+            wanted = {"memory": str(memory * percent // 100)}
+            return {"deploy": {"resources": {"reservations": wanted}}}
+
+        others = {"other": {"image": "other:1"} | reserving(50)}
+        async with placing_on(cluster, "m1"):
+            await up(cluster, vpn, reserving(30), others=others)
+        for percent, node in (40, "m1"), (60, "w1"):
+            await up(cluster, vpn, reserving(percent), others=others)
+            assert (await pair(cluster)).machine.name == node
+        assert sum(process.service == "s_vpn" for process in cluster.started) == 2
+
+
+@pytest.mark.release_check
+async def test_a_deployed_owner_that_waits_for_its_sidecar_still_deploys(monkeypatch):
+    vpn, others = {"depends_on": ["db"]}, {"db": {"image": "db:1", "depends_on": ["app"]}}
+    async with simulated_cluster() as cluster:
+        with monkeypatch.context() as older:
+            older.setattr("common.compose.shared_networks.attach_sidecars", lambda *_: None)
+            await up(cluster, vpn, others=others)
+        assert "does not pass through vpn" in await up(cluster, vpn, others=others)
+        assert len(cluster.started) == 3
+
+
+@pytest.mark.release_check
+async def test_a_backup_job_can_be_started_by_hand_and_waits_for_its_owner():
+    labels = {"shoal.backup": "0 3 * * *", "shoal.backup.by": "saver"}
+    saver = APP | {"image": "job:1", "deploy": {"mode": "replicated-job", "replicas": 0}}
+    async with tunnel_cluster() as cluster:
+        cluster.registry.push("job:1", JOB)
+        await up(cluster, app=DATA | {"deploy": {"labels": labels}}, others={"saver": saver})
+        await cluster.shoal("service scale s_vpn=0")
+        await cluster.shoal("service update --detach --force s_app-backup")
+        await asyncio.sleep(5)
+        await cluster.shoal("service scale s_vpn=1")
+        await cluster.until(lambda: task_states(cluster, "s_app-backup") == ["complete"], 20)
+        assert not list(escapes(cluster, "s_app-backup", "s_vpn"))
+
+
+async def test_a_deployment_says_that_dns_queries_can_bypass_the_tunnel():
+    strong = {"cap_add": ["NET_ADMIN"]}
+    async with tunnel_cluster() as cluster:
+        for vpn, is_said in (strong, True), ({}, False), (strong | {"dns": "192.0.2.9"}, False):
+            assert ("DNS queries" in await up(cluster, vpn, arguments="--detach s")) == is_said
+
+
+@pytest.mark.release_check
+async def test_why_blames_it_and_not_the_route_of_its_owner():
+    async with tunnel_cluster() as cluster:
+        await up(cluster, ROUTED, on("==gone"), "--detach s")
+        await asyncio.sleep(130)
+        assert "shoal why s_app" in (await cluster.attempt("why s_vpn")).output

@@ -320,3 +320,15 @@ def test_a_note_names_a_container_that_stays_behind_on_a_network(
     docker.others.append(proxy)
     notes = prechecks.behaviour_differences(docker.world(), ["blog"])
     assert sum("does not reach container proxy" in note for note in notes) == count
+
+
+def test_a_move_does_not_await_a_sidecar_whose_owner_is_still_in_docker(tmp_path: Path) -> None:
+    docker = Docker(tmp_path)
+    sidecar = "  agent: {image: blog-db, network_mode: 'service:db'}\n"
+    (tmp_path / "compose.yaml").write_text(FILE.replace("  init:", sidecar + "  init:"))
+    agent: Json = copy.deepcopy(docker.db) | {"Id": "2", "Name": "/agent", "Mounts": []}
+    agent["Config"]["Labels"]["com.docker.compose.service"] = "agent"
+    docker.others.append(agent)
+    world = docker.world()
+    old = world.old["blog_agent"]
+    assert not steps._warm_up(world.shoal, "Shoal", [old], {old.name: 1}, set())
