@@ -19,13 +19,16 @@ from common.model.task import Task, TaskState
 from common.probes import http_probe
 from common.protocol.timeouts import ANSWER_S
 from common.readiness_verdict import VerdictState
+from common.reason_codes import Reason
 from common.waiting import wait_for_event
 from manager.orchestrator import front_trials, update
 from manager.orchestrator.front_trials import Trial
-from manager.orchestrator.reconcile_state import TaskPlan, should_run
+from manager.orchestrator.reconcile_state import Slot, TaskPlan, should_run
 from manager.routes.monitor import RouteMonitor
 from manager.routes.probes import loop_time
 from manager.routes.status import RouteStatus, sample_services
+from manager.specs import defaults
+from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.store import Store, Tx, View
 from manager.store.watch import WatchLagged
 from manager.verdicts import front_rounds, fronts
@@ -52,6 +55,8 @@ class _Trials:
     by_new_task: dict[str, Trial] = dataclasses.field(default_factory=dict)
     fronts: dict[str, Service] = dataclasses.field(default_factory=dict)  # also of starting tasks
     slots: int = 1  # of the largest service
+    monitor_s: float = 0  # the longest `update_config.monitor`
+    holds_up_slots: bool = False  # other old tasks get no successor until these trials end
 
 
 class FrontChecks:
@@ -147,13 +152,13 @@ class _StackCheck:
         failed_with_old = {page.name for page in await self._find_failures(failed, trials)}
         regressions = [page for page in failed if page.name not in failed_with_old]
         self._failed_before &= failed_with_old
-        if _is_other_update_starting(self._store.view(), trials):
-            self._rounds = self._rounds[
-                -1:
-            ]  # the new tasks may need it, so their time begins later
         page = (regressions or failed)[0]
-        self._rounds.append(FailedRound(loop_time(), page.status, bool(regressions)))
-        match front_rounds.judge(self._rounds):
+        is_early = _is_early(self._store.view(), self._stack, trials)
+        self._rounds.append(FailedRound(loop_time(), page.status, bool(regressions), is_early))
+        verdict = front_rounds.judge(
+            self._rounds, trials.monitor_s, holds_up_slots=trials.holds_up_slots
+        )
+        match verdict:
             case VerdictState.FAILED:
                 await self._write(partial(_reject, page), self._tried)
             case VerdictState.UNVERIFIED:
@@ -288,7 +293,18 @@ def _read_trials(view: View, stack: str) -> _Trials:
                 trials.slots = max(trials.slots, len(slots))
         if has_pair:
             trials.fronts |= {front.id: front for front in fronts.find_fronts(view, service)}
+            monitor = defaults.update_rules(service.spec.update_config).monitor
+            trials.monitor_s = max(trials.monitor_s, monitor.total_seconds())
+            trials.holds_up_slots |= any(
+                _awaits_its_turn(view, service, slot) for slot in slots.values()
+            )
     return trials
+
+
+def _awaits_its_turn(view: View, service: Service, slot: Slot) -> bool:
+    return all(
+        is_task_outdated(service, task, view.get(Node, task.node_id)) for task in slot.active
+    )
 
 
 def _other_services(view: View, trials: _Trials) -> list[Service]:
@@ -300,6 +316,24 @@ def _other_services(view: View, trials: _Trials) -> list[Service]:
         for service in fronts.with_dependencies(view, front)
         if service.id not in on_trial
     ]
+
+
+def _is_early(view: View, stack: str, trials: _Trials) -> bool:
+    """Whether the new tasks are still booting, or may need something that is under way."""
+    return (
+        any(new.status.reason is Reason.BOOTING for _, new in trials.by_new_task.values())
+        or _is_job_running(view, stack)
+        or _is_other_update_starting(view, trials)
+    )
+
+
+def _is_job_running(view: View, stack: str) -> bool:
+    return any(
+        task.status.state.on_node
+        for service in view.find(Service, stack=stack)
+        if (step := fronts.running_step(view, service)) and step.is_one_time
+        for task in filter(should_run, view.find(Task, service_id=service.id))
+    )
 
 
 def _is_other_update_starting(view: View, trials: _Trials) -> bool:

@@ -24,19 +24,25 @@ class FailedRound(NamedTuple):
     at: float
     status: int  # of the page with the new tasks
     is_regression: bool
+    is_early: bool  # a boot, a job or another update that the page may need has yet to end
 
 
-def judge(rounds: Sequence[FailedRound]) -> VerdictState:
+def judge(rounds: Sequence[FailedRound], monitor_s: float, *, holds_up_slots: bool) -> VerdictState:
     """Return FAILED to give the new tasks up, or UNVERIFIED if the old ones are no better."""
+    has_old_worked = any(each.is_regression for each in rounds)
+    if holds_up_slots and not has_old_worked and len(rounds) >= _ROUNDS_MIN:
+        # A migration may have broken the old tasks. Then the page fails until all are replaced.
+        return VerdictState.UNVERIFIED
+    first = max((index for index, each in enumerate(rounds) if each.is_early), default=0)
     last = rounds[-1]
-    streak = _streak(rounds)
+    streak = _streak(rounds[first:])
     lasted_s = last.at - streak[-1].at
     if last.is_regression:
         # No less time than without a trial, where the route is asked after the task was watched.
-        limit_s = http_probe.grace_s(last.status) + task_watch.STABLE.total_seconds()
-        if lasted_s >= limit_s and len(streak) >= _ROUNDS_MIN:
+        watch_s = max(monitor_s, task_watch.STABLE.total_seconds())
+        if lasted_s >= watch_s + http_probe.grace_s(last.status) and len(streak) >= _ROUNDS_MIN:
             return VerdictState.FAILED
-    elif lasted_s >= http_probe.ERROR_S or last.at - rounds[0].at >= _UNDECIDED_S:
+    elif lasted_s >= http_probe.ERROR_S or last.at - rounds[first].at >= _UNDECIDED_S:
         return VerdictState.UNVERIFIED
     return VerdictState.WAITING
 

@@ -17,12 +17,13 @@ def find_fronts(view: View, service: Service) -> list[Service]:
     """Return the routed services of its stack that depend on `service`, and can judge its update.
 
     A service with a route is checked by its node. A front that changes after it shows nothing: the
-    new task may need the front's new settings, such as another port.
+    new task may need the front's new settings, such as another port. It may also need a job that
+    runs only after its update, such as a migration.
     """
     stack = service.spec.labels.get(STACK)
     if not stack or ROUTE in service.spec.labels or not update.keeps_old_task_on_failure(service):
         return []
-    if not cluster_supports(view, "front_checks"):
+    if not cluster_supports(view, "front_checks") or _has_job_after(view, service):
         return []
     name = service.spec.name.lower()
     dependents = [
@@ -55,10 +56,22 @@ def with_dependencies(view: View, front: Service) -> list[Service]:
 
 def running_step(view: View, service: Service) -> DeploymentStep | None:
     """Return what the running deployment of its stack does with `service`, if anything."""
-    for deployment in view.find(Deployment, stack=service.spec.labels[STACK]):
+    steps = _running_steps(view, service.spec.labels[STACK])
+    return next((step for step in steps if step.service_id == service.id), None)
+
+
+def _running_steps(view: View, stack: str) -> tuple[DeploymentStep, ...]:
+    for deployment in view.find(Deployment, stack=stack):
         if deployment.state == RUNNING:
-            return next((step for step in deployment.steps if step.service_id == service.id), None)
-    return None
+            return deployment.steps
+    return ()
+
+
+def _has_job_after(view: View, service: Service) -> bool:
+    return any(
+        step.is_one_time and step.is_pending and service.spec.name in step.awaits
+        for step in _running_steps(view, service.spec.labels[STACK])
+    )
 
 
 def _has_yet_to_change(view: View, service: Service) -> bool:

@@ -18,13 +18,15 @@ STEP_S = 0.1
 long = pytest.mark.release_check
 
 
-async def release(cluster, tag, flags="", *, code=0, nginx=1, replicas=1, **update):
+async def release(cluster, tag, flags="", *, code=0, nginx=1, replicas=1, job=None, **update):
     settings = {"replicas": replicas, "update_config": {"order": "start-first", **update}}
     route = {"labels": {"shoal.route": f"{HOST}:80"}}
     services = {
         "app": {"image": f"app:{tag}", "deploy": settings},
         "nginx": {"image": f"nginx:{nginx}", "depends_on": ["app"], "deploy": route},
     }
+    if job is not None:
+        services["migrate"] = {"image": "migrate:1", "deploy": {"mode": "replicated-job"}, **job}
     return await deploy(cluster, f"{flags} shop", services, code=code)
 
 
@@ -130,6 +132,42 @@ async def test_a_release_that_needs_the_next_settings_of_its_front_is_let_throug
         nginx = Program(upstream="app", on_start=lambda _: set_status(cluster, 200))
         cluster.registry.push("nginx:2", nginx)
         await release(cluster, 2, nginx=2)
+        assert images(cluster) == ["app:2"]
+
+
+@long
+@pytest.mark.parametrize(
+    ("job", "status", "kept"),
+    [({}, 200, "app:2"), ({}, 500, "app:1"), ({"depends_on": ["app"]}, 200, "app:2")],
+)
+async def test_a_release_is_judged_after_its_migration(job, status, kept):
+    def migrate(_):
+        asyncio.get_running_loop().call_later(50, set_status, cluster, status, "app:2")
+
+    async with shop(BROKEN) as cluster:
+        cluster.registry.push("migrate:1", Program(ports=(), exits_after_s=50, on_start=migrate))
+        await release(cluster, 2, job=job, code=int(status == 500))
+        await cluster.settle()
+        assert images(cluster) == [kept]
+
+
+async def test_replicas_that_a_migration_has_broken_are_replaced_soon():
+    def migrate(_):
+        asyncio.get_running_loop().call_later(0.5, set_status, cluster, 500, "app:1")
+
+    async with shop(Program(boot_s=1, on_start=migrate), replicas=4) as cluster:
+        _, outages = await visit_during(cluster, release(cluster, 2, replicas=4))
+        assert sum(outages) < 10
+
+
+@long
+@pytest.mark.parametrize(("boot_s", "update"), [(140, {}), (0, {"monitor": "60s"})])
+async def test_a_slow_start_has_as_much_time_as_without_a_trial(boot_s, update):
+    def warm_up(process):
+        asyncio.get_running_loop().call_later(90, lambda: change_program(process, http_status=200))
+
+    async with shop(Program(boot_s=boot_s, http_status=503, on_start=warm_up)) as cluster:
+        await release(cluster, 2, **update)
         assert images(cluster) == ["app:2"]
 
 
