@@ -361,6 +361,8 @@ class VolumeUser:
             if name == "cable cut":
                 self._prune(machine)
             self._do(self._rng.choice(self._commands + urgent * 3))
+        if machine in self._managers:  # `why` may have advised to demote it
+            self._promote(machine)
 
     def _lose_disk(self) -> None:
         """Let a machine with files come back from a power failure without its volumes."""
@@ -430,8 +432,11 @@ class VolumeUser:
         judge.check()
         self._remove_lost_nodes()
         for machine in others:
-            self._insist("node", "promote", machine.name)
-            wait_until(lambda one=machine: _is_manager(one), f"{machine.name} is a manager", 30)
+            self._promote(machine)
+
+    def _promote(self, machine: Machine) -> None:
+        self._insist("node", "promote", machine.name)
+        wait_until(lambda: _is_manager(machine), f"{machine.name} is a manager", 30)
 
     def _remove_lost_nodes(self) -> None:
         present = set(map(_node_id, self._cluster.machines))
