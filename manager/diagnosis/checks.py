@@ -21,6 +21,7 @@ from manager.diagnosis.certificate_problems import (
 )
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.connectivity_problems import affects_service_network, connectivity_problems
+from manager.diagnosis.container_name_problems import container_name_problems
 from manager.diagnosis.crash_problems import crash_problems
 from manager.diagnosis.deployment_problems import (
     deployment_problems,
@@ -66,6 +67,7 @@ CHECKS: Sequence[Check] = (
     stopped_stack_problems,
     crash_problems,
     port_problems,
+    container_name_problems,
     maintenance_problems,
     open_route_problems,
     certificate_problems,

@@ -82,6 +82,15 @@ def warnings(view: View, service: Service) -> Iterator[str]:
             yield f"container_name {name} of {service.spec.name} {obstacle}"
 
 
+def claims_on_removed_stacks(view: View, network: Network) -> Iterator[tuple[Service, str]]:
+    """Yield the services that go without their container name for a removed stack, with it."""
+    for service in view.find(Service, network=network.id) if network.container_names else ():
+        name = _claim(service, network)
+        owner = network.container_names.get(name)
+        if owner and not view.has(Service, stack=owner) and name not in _aliases(service, network):
+            yield service, name
+
+
 def _obstacle(view: View, service: Service, network: Network, name: str) -> str:
     """Return why `name` does not lead to `service` on `network`, with the remedy, or ""."""
     is_alias = name in _aliases(service, network)

@@ -364,5 +364,7 @@ def _reject(page: RouteStatus, trial: Trial) -> Trial:
         f"route {page.name} of {page.service} fails with the new task: {page.result_text}, so the "
         f"visitors are back at the old one; {page.if_intended(has_stack=True)}"
     )
+    if trial.new.awaited_ports and not trial.new.status.listening_ports:
+        error += "; if it waits for a lock of the old task, set update_config.order to stop-first"
     old, new = _use_old(trial)
     return Trial(old, replace(new, front_error=error))

@@ -58,8 +58,10 @@ async def test_a_staging_never_gets_the_name_of_production():
         for name in ("blog-app", "tasks.blog-app", "blog-app.edge"):
             assert await reached(cluster, name) == {"blog_app"}
             assert await reached(cluster, name, "staging_worker") == {"staging_app"}
+        assert "not reached" not in (await cluster.attempt("why staging")).output
         await cluster.shoal("stack rm blog")
         assert not await reached(cluster)
+        assert "add blog-app to its aliases" in (await cluster.attempt("why staging")).output
         await deploy(cluster, "blog", {"app": APP})
         assert await reached(cluster) == {"blog_app"}
 

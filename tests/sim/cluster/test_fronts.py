@@ -227,3 +227,9 @@ async def test_a_good_release_goes_live_as_soon_as_without_a_trial(replicas):
 
     without_trial = await virtual_seconds(failure_action="continue")
     assert await virtual_seconds() == pytest.approx(without_trial, abs=0.02)  # two samples
+
+
+@long
+async def test_a_task_that_never_listens_beside_the_old_one_is_told_to_stop_first():
+    async with shop(Program(boot_s=9999)) as cluster:
+        assert "order to stop-first" in await release(cluster, 2, code=1)
