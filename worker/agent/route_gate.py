@@ -16,7 +16,9 @@ class RouteGate(Protocol):
         """Let proxies reach the routed ports of the running task. Return why they cannot, or ""."""
         ...
 
-    async def check_responses(self, task: Task, since_s: float, *, has_failed: bool) -> Cause:
+    async def check_responses(
+        self, task: Task, since_s: float, *, has_failed: bool, has_sidecars: bool = False
+    ) -> Cause:
         """Try the task's routes. Return why it must get no requests, or NO_CAUSE.
 
         `since_s` is the event loop's time of the first try. Raises Unavailable without a proxy.

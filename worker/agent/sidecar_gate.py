@@ -55,6 +55,9 @@ class SidecarGate:
             return f"waits for service {key} (healthy)" if sidecars.awaits_health(task) else ""
         return ""
 
+    def has_sidecars(self, owner_id: str) -> bool:
+        return bool(self._of(owner_id))
+
     def notify(self, owner_id: str) -> None:
         """Let the sidecars of a task look at its container again."""
         for sidecar in self._of(owner_id):

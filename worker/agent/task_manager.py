@@ -609,8 +609,11 @@ class TaskManager:
         now, before = asyncio.get_running_loop().time, self.status.reason
         since = self._check_since = now() if self._check_since is None else self._check_since
         has_failed = before is Reason.BAD_RESPONSE
+        has_sidecars = self._sidecars.has_sidecars(self.task.id)
         try:
-            cause = await self._gate.check_responses(self.task, since, has_failed=has_failed)
+            cause = await self._gate.check_responses(
+                self.task, since, has_failed=has_failed, has_sidecars=has_sidecars
+            )
         except Unavailable:  # without a proxy, nothing new is known
             is_held = has_failed or before is Reason.AWAITING_RESPONSE
             cause = Cause(before, self.status.err) if is_held else NO_CAUSE

@@ -26,6 +26,7 @@ from worker.proxy.haproxy_config import CONNECT_S
 from worker.proxy.haproxy_state import server_address
 
 _COMPARISONS = 3  # a single error of an old task must not let a broken one in
+_WITHOUT_SERVER = (0, 502, 503, 504)  # no answer, or that of a gateway without its upstream
 
 ProbeTask = Callable[[RouteEntry, str], Awaitable[ProbeResponse]]  # with a task's `server_name`
 
@@ -45,18 +46,22 @@ async def find_status_regression(
     ask: ProbeTask,
     *,
     has_failed: bool,
+    has_sidecars: bool = False,
 ) -> BadResponse | None:
     """Return a bad response of the task at `address`, if another task gives a good one.
 
     A task that `has_failed` this check has to answer well, whatever the others do. Otherwise, a
     hiccup of theirs would complete a release that was given up.
+
+    A task that `has_sidecars` has taken them from the old one, which may have served through them.
     """
+    excused = _WITHOUT_SERVER if has_sidecars else ()
 
     async def check(route: RouteEntry, own: route_label.Route) -> BadResponse | None:
         if not (route.servers or has_failed):
             return None
         got = await ask(route, server_name(address, own.port, route.options.settings.protocol))
-        if got.is_healthy or not (has_failed or await _is_served(route, ask)):
+        if got.is_healthy or not (has_failed or await _is_served(route, ask, excused)):
             return None
         page = route.host + routes.health_check_path(route.path, route.check)
         text = http_probe.describe_status(page, got.status, is_loop=got.is_loop)
@@ -83,12 +88,12 @@ def _targets(
             yield route, own
 
 
-async def _is_served(route: RouteEntry, ask: ProbeTask) -> bool:
+async def _is_served(route: RouteEntry, ask: ProbeTask, excused: tuple[int, ...]) -> bool:
     servers = random.sample(route.servers, len(route.servers)) * _COMPARISONS
     silent = set()
     for server in servers[:_COMPARISONS]:
         if server not in silent:
-            if (got := await ask(route, server)).is_healthy:
+            if (got := await ask(route, server)).is_healthy or got.status in excused:
                 return True
             if not got.status:
                 silent.add(server)

@@ -116,7 +116,7 @@ class NodeProxy:
         return []
 
     async def check_http_status(
-        self, task: Task, address: str, *, has_failed: bool
+        self, task: Task, address: str, *, has_failed: bool, has_sidecars: bool = False
     ) -> BadResponse | None:
         """See `find_status_regression`. Raises Unavailable without a proxy or its table."""
 
@@ -134,7 +134,9 @@ class NodeProxy:
             self._table.service_routes(task.service_id),
             task.service_annotations.labels,
         )
-        return await find_status_regression(entries, address, labels, ask, has_failed=has_failed)
+        return await find_status_regression(
+            entries, address, labels, ask, has_failed=has_failed, has_sidecars=has_sidecars
+        )
 
     async def _master_pid(self) -> int:
         """Raises HAProxyNotRunning. Waits for a reload, in which the master refuses connections."""

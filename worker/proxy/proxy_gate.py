@@ -31,10 +31,14 @@ class ProxyGate:
             routed_port_check.make_ports_reachable, container.pid, netns, address.ip, ports
         )
 
-    async def check_responses(self, task: Task, since_s: float, *, has_failed: bool) -> Cause:
+    async def check_responses(
+        self, task: Task, since_s: float, *, has_failed: bool, has_sidecars: bool = False
+    ) -> Cause:
         address = proxy_network.task_address(task)
         if address is None:
             return NO_CAUSE
-        bad = await self._proxy.check_http_status(task, str(address.ip), has_failed=has_failed)
+        bad = await self._proxy.check_http_status(
+            task, str(address.ip), has_failed=has_failed, has_sidecars=has_sidecars
+        )
         waited_s = asyncio.get_running_loop().time() - since_s
         return http_error_grace.not_ready_cause(bad, waited_s, has_failed=has_failed)

@@ -177,7 +177,9 @@ class FakeEngine:
     async def check_ports(self, check: PortCheck) -> PortReport:
         return PortReport(faults=())
 
-    async def check_responses(self, task: Task, since_s: float, *, has_failed: bool) -> Cause:
+    async def check_responses(
+        self, task: Task, since_s: float, *, has_failed: bool, has_sidecars: bool = False
+    ) -> Cause:
         if isinstance(self.bad_response, Unavailable):
             raise self.bad_response
         waited_s = asyncio.get_running_loop().time() - since_s

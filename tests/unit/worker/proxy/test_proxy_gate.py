@@ -34,4 +34,6 @@ async def test_an_error_holds_a_routed_task_back_and_fails_it_later(
     cause = await gate.check_responses(task, since_s, has_failed=has_failed)
     assert cause.reason is reason
     if network_id == NETWORK_ID:
-        proxy.check_http_status.assert_awaited_once_with(task, "10.0.0.2", has_failed=has_failed)
+        proxy.check_http_status.assert_awaited_once_with(
+            task, "10.0.0.2", has_failed=has_failed, has_sidecars=False
+        )
