@@ -9,6 +9,7 @@ import msgspec
 
 from cli.client.client import Client
 from cli.client.errors import CliError, ignore_not_found
+from cli.client.running_stack import fetch_running_stack
 from common.compose import (
     docker_socket,
     merging,
@@ -93,7 +94,11 @@ def _with_summary(cluster: DeployedStack, stack: Mapping[str, Any]) -> DeployedS
 
 
 def translate_compose_keys(
-    stack: Spec, project: Project, deployed: DeployedStack, socket_node: str = ""
+    client: Client | None,
+    stack: Spec,
+    project: Project,
+    deployed: DeployedStack,
+    socket_node: str = "",
 ) -> None:
     """Translate the keys of Compose in `stack`, and Docker's socket. Raises CliError."""
     apply_compose_semantics(stack, project, deployed)
@@ -101,7 +106,12 @@ def translate_compose_keys(
     users = docker_socket.replace_docker_socket(stack, granted, socket_node)
     docker_socket.make_bridges_attachable(stack, project, deployed)
     no_network.isolate_services(stack, project, deployed)
-    shared_networks.attach_sidecars(stack, project, deployed)
+    read_running = functools.cache(
+        lambda: (
+            fetch_running_stack(client, stack["Name"]) if client else shared_networks.RunningStack()
+        )
+    )
+    shared_networks.attach_sidecars(stack, project, deployed, read_running)
     traefik_labels.add_notes(stack, project)
     if socket_node and not users:
         raise CliError("--docker-socket: no service mounts /var/run/docker.sock; leave it out")

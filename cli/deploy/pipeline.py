@@ -97,7 +97,7 @@ def prepare_stack(
     spec["Source"] = stored_source(project, profiles)
     if _stores_variables(project):
         spec["Inputs"] = _inputs(project, profiles, builds, deployed, choices)
-    translate_compose_keys(spec, project, deployed, choices.docker_socket)
+    translate_compose_keys(client, spec, project, deployed, choices.docker_socket)
     deployed, renames = apply_volume_renames(
         client, project, spec, deployed, choices.volume_renames
     )

@@ -36,6 +36,7 @@ _KEYS_OF_LABELS = {
     extension_labels.SOURCES: "build",
     stack_labels.RESTART_WITH: "depends_on",
     stack_labels.CONTAINER_NAME: "container_name",
+    stack_labels.ALIASES: "networks",
     stack_labels.PULL_POLICY: "pull_policy",
     stack_labels.PULLED_AT: "pull_policy",
 }

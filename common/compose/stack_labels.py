@@ -22,6 +22,7 @@ PULLED_AT = "x-shoal.pulled_at"  # when a deployment has taken the image from it
 NO_NETWORK = "x-shoal.no_network"  # on a service that `network_mode: none` has cut off
 RESTART_WITH = "x-shoal.restart_with"  # on a service: its dependencies with `restart: true`
 CONTAINER_NAME = "x-shoal.container_name"  # on a service that has an external network
+ALIASES = "x-shoal.aliases"  # on a sidecar: its names from `container_name` and `links`
 # A stack from an earlier release gains these without a change of its files, so they start nothing.
 GAINED_LABELS = (RESTART_WITH, CONTAINER_NAME)
 GAINED_LABELS_RELEASE = "0.8.0"

@@ -18,7 +18,7 @@ from common.compose.merging import Tree
 from common.compose.project import Project
 from common.compose.section_reader import Section
 from common.compose.service_names import hostname_and_link_aliases
-from common.compose.stack_labels import UNTRANSLATED
+from common.compose.stack_labels import ALIASES, UNTRANSLATED
 from common.model import extension_labels
 from common.model.stack_inputs import StackInputs
 
@@ -137,7 +137,9 @@ def _runs_without(key: str, service: _Service, deployed: DeployedStack) -> bool:
 def _lacks(key: str, service: _Service) -> bool:
     if key == "hostname":  # a deployed spec names its networks by id
         networks = service.deployed["TaskTemplate"].get("Networks") or ()
-        return bool({*service.aliases} - {a for one in networks for a in one.get("Aliases") or ()})
+        has = {alias for one in networks for alias in one.get("Aliases") or ()}
+        has.update((service.deployed.get("Labels") or {}).get(ALIASES, "").split(","))
+        return bool({*service.aliases} - has)
     _RULES[key](translated := copy.deepcopy(service.deployed), service)
     return translated != service.deployed
 

@@ -115,6 +115,7 @@ class PublishedPort(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 # Prefixes of the aliases for a `container_name`: each service that has it is a claimant, and one
 # stack owns it. A user's alias cannot have a tab. A new field would upset the digest of 0.7.0.
 CLAIMED_NAME, OWNED_NAME = "claimed\t", "owned\t"
+SERVED_BY = "served\t"  # prefix of the alias that has the id of a sidecar's owner
 
 
 class ServiceEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False, tag="service"):
@@ -126,6 +127,13 @@ class ServiceEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False, tag="ser
     aliases: dict[str, tuple[str, ...]] = {}  # network id -> additional DNS names
     ports: tuple[PublishedPort, ...] = ()  # only ports of mode ingress
     vips6: dict[str, str] | UnsetType = UNSET
+
+    def owner_id(self, network_id: str) -> str:
+        """Return the id of the service whose tasks serve the VIPs of this sidecar, or ""."""
+        for alias in self.aliases.get(network_id, ()):
+            if alias.startswith(SERVED_BY):
+                return alias.removeprefix(SERVED_BY)
+        return ""
 
     def virtual_ips(self, network_id: str) -> tuple[str, ...]:
         """Return the VIPs of the service on one network."""

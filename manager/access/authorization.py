@@ -15,11 +15,12 @@ from common.model import proxy_network
 from common.model.access_control import AccessRole, Caller, ImageAccessUnverified
 from common.model.base import Annotations, Object
 from common.model.caller_context import non_admin_caller
-from common.model.deployment import Deployment
+from common.model.deployment import RUNNING, Deployment
 from common.model.extension_labels import APART, BACKUP_BEFORE, BACKUP_BY, BACKUP_OF, RUN_OF, STACK
 from common.model.network import Network, NetworkSpec
 from common.model.secret import Config, Secret
 from common.model.service import RouteMaintenance, Service, ServiceSpec
+from common.model.sidecars import owner_key
 from common.model.stack import Stack
 from common.model.task import ContainerSpec, Task
 from common.model.volume import VolumeHome, VolumeRecord
@@ -231,14 +232,28 @@ def _check_network_owner(
     references: ReferenceChecker, before: View, after: View, service: Service, caller: Caller
 ) -> None:
     """Raise Forbidden if a new sidecar would get into a service with rights from an admin."""
-    owner = sidecars.owner_of(after, service.spec)
-    if owner is None or service.pending_delete:
+    key, stack = owner_key(service.spec.task_template), service.spec.labels.get(STACK, "")
+    if not key or service.pending_delete:
         return
+    owner_name = f"{stack}_{key}".lower()
     name = service.spec.labels.get(RUN_OF, service.spec.name)
-    is_known = any(one.spec.name == name for one in sidecars.sidecars_of(before, owner.spec))
-    if not is_known and not _could_deploy(references, after, owner, caller):
+    if any(one.spec.name == name for one in before.find(Service, network_of=(stack, owner_name))):
+        return
+    owner = sidecars.owner_of(after, service.spec)
+    if owner is None:
+        # An admin may create it later. A deployment that has both was checked as a whole.
+        if not (references.is_held(owner_name, stack) and _is_in_deployment(after, service)):
+            what = f"use the network of service {owner_name}, which does not exist"
+            raise admin_only_error(caller, what, "create that service first")
+    elif not _could_deploy(references, after, owner, caller):
         what = f"use the network of service {owner.spec.name}, which has rights from an admin"
         raise admin_only_error(caller, what, f"ask one to deploy {name} once")
+
+
+def _is_in_deployment(view: View, service: Service) -> bool:
+    deployments = view.find(Deployment, stack=service.spec.labels.get(STACK, ""))
+    steps = (step for one in deployments if one.state == RUNNING for step in one.steps)
+    return any(step.name == service.spec.name for step in steps)
 
 
 def _check_is_not_held(

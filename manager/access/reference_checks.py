@@ -33,6 +33,7 @@ from manager.access import label_references
 from manager.access.label_references import LabelReference
 from manager.access.stack_ownership import admin_only_error, may_use_object, object_stack
 from manager.queries import pull_credentials, stacks, visibility
+from manager.queries.sidecars import short_names
 from manager.specs import api_socket_labels, revisions
 from manager.specs.local_volumes import volume_mounts
 from manager.store.view import View
@@ -99,6 +100,9 @@ class ReferenceChecker:
         for attachment in task.networks:
             self._check_aliases(attachment)
             self._check_full_name(service.spec.name, attachment)
+        for vip in service.endpoint.virtual_ips if container.network_of else ():
+            names = short_names(service.spec)
+            self._check_aliases(NetworkAttachmentConfig(target=vip.network_id, aliases=names))
         self.check_volumes(service.spec)
         if container.image not in self._caller.proven_images and self.needs_image_access_check(
             container.image
@@ -145,7 +149,7 @@ class ReferenceChecker:
         found, caller = late.resolve(self._after), self._caller
         if found is not None:
             is_allowed = may_use_object(self._after, caller, found, stack)
-        elif self._is_held(late.candidates[0], stack):
+        elif self.is_held(late.candidates[0], stack):
             is_allowed = True
         elif late.label == APART:  # it would keep a later service of that name from the nodes
             is_allowed = self._is_own_name(late.name)
@@ -155,7 +159,7 @@ class ReferenceChecker:
             what = "job" if late.label == BACKUP_BY else late.kind.__name__.lower()
             raise _not_found(what, late.name, stack)
 
-    def _is_held(self, name: str, stack: str) -> bool:
+    def is_held(self, name: str, stack: str) -> bool:
         """Whether the running deployment of `stack` will create the service `name`."""
         running = (one for one in self._after.find(Deployment, stack=stack) if one.state == RUNNING)
         return any(s.is_pending and s.name.lower() == name for one in running for s in one.steps)

@@ -21,6 +21,7 @@ from common.model.network import IPAM, ON_EVERY_NODE, Network
 from common.model.network_attachment import ContainerAttachment
 from common.model.node import Node
 from common.model.service import Endpoint, EndpointSpec, Service, VirtualIP
+from common.model.sidecars import owner_key
 from common.model.task import NetworkAttachment, NetworkAttachmentConfig, Task
 from manager.allocator.host_networks import HostSubnet, likely_provider_ranges, widest_overlap_hint
 from manager.allocator.ipam import (
@@ -434,6 +435,8 @@ def is_endpoint_current(service: Service, view: View) -> bool:
     have = {vip.network_id for vip in service.endpoint.virtual_ips}
     if wanted.mode != "vip":
         return not have
+    if owner_key(service.spec.task_template):
+        return True  # a sidecar needs no new VIP
     try:
         return have == {network.id for network in _networks(service, view)}
     except AllocationBlocked:
@@ -441,6 +444,10 @@ def is_endpoint_current(service: Service, view: View) -> bool:
 
 
 def _networks(service: Service, view: View) -> Iterator[Network]:
+    if owner_key(service.spec.task_template):
+        # A sidecar keeps the VIPs that it had before, since clients may still use them.
+        had = dict.fromkeys(vip.network_id for vip in service.endpoint.virtual_ips)
+        yield from filter(None, (view.get(Network, id) for id in had))
     attachments = service.spec.task_template.networks or service.spec.networks
     for network, _ in _resolved(attachments, view):
         if not network.is_node_local:

@@ -49,6 +49,7 @@ from manager.api import (
     stack_stop,
     stack_variables,
 )
+from manager.api.legacy_network_mode import keep_sidecars
 from manager.api.stacks import StackChanges, Stacks, put_service, remove_stack_object
 from manager.audit.change_recorder import record_changes
 from manager.deployments import (
@@ -195,13 +196,13 @@ class Deployments:
     def prepare(self, request: DeploymentRequest) -> Proposal:
         """Prepare the spec of a request. Raises Conflict, and as `Stacks.prepare_spec` does."""
         legacy_bind_paths.check_binds_keep_data(self._store.view(), request.stack)
-        spec = self._prepare_spec(request.stack)
+        spec = self._prepare_spec(keep_sidecars(self._store.view(), request.stack))
         return Proposal(replace(request, stack=_with_pinned_versions(self._store.view(), spec)))
 
     def prepare_at_once(self, spec: StackSpec) -> StackSpec:
         """Like `prepare`, for `deploy_at_once`."""
         legacy_bind_paths.check_binds_keep_data(self._store.view(), spec)
-        return self._stacks.prepare_spec(spec)
+        return self._stacks.prepare_spec(keep_sidecars(self._store.view(), spec))
 
     async def prepare_rollback(self, stack: str, request: RollbackRequest) -> Proposal:
         """Like `prepare`, for the dry run of a rollback. Raises the errors of `roll_back`."""

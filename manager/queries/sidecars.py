@@ -1,11 +1,14 @@
 """Finds sidecars, owners, and the task whose network they share (`common/model/sidecars.py`)."""
 
+from common.compose.stack_labels import ALIASES, CONTAINER_NAME
 from common.model.extension_labels import NETWORK_OF, STACK
 from common.model.node import Node, NodeState
 from common.model.service import Service, ServiceSpec
 from common.model.sidecars import is_on_host, owner_key
 from common.model.task import Task, TaskState
 from manager.store.view import View
+
+_ALIASES_MAX = 200
 
 
 def find_owner(view: View, stack: str, key: str) -> Service | None:
@@ -29,6 +32,19 @@ def partners(view: View, spec: ServiceSpec) -> list[Service]:
     owner = owner_of(view, spec)
     found = [owner, *sidecars_of(view, owner.spec)] if owner else sidecars_of(view, spec)
     return [service for service in found if service.spec.name != spec.name]
+
+
+def short_names(spec: ServiceSpec) -> tuple[str, ...]:
+    """Return the names that a sidecar has in DNS besides its full name."""
+    key = spec.name.removeprefix(f"{spec.labels.get(STACK)}_")
+    names = (key, *spec.labels.get(ALIASES, "").split(",")[:_ALIASES_MAX])
+    # A tab would make a prefix of the endpoint table.
+    return tuple(name for name in names if name and name.isprintable())
+
+
+def names_in_stack(spec: ServiceSpec) -> tuple[str, ...]:
+    """Return `short_names`, with the `container_name` that an external network keeps from them."""
+    return tuple(filter(None, (*short_names(spec), spec.labels.get(CONTAINER_NAME))))
 
 
 def offers_network(task: Task) -> bool:

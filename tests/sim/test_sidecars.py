@@ -190,6 +190,16 @@ async def test_a_route_of_the_owner_leads_to_it_through_releases():
         await pair(cluster)
 
 
+async def test_it_returns_to_the_old_task_if_the_new_owner_answers_with_errors():
+    async with tunnel_cluster() as cluster:
+        cluster.registry.push("vpn:2", Program(ports=(), http_status=500))
+        await up(cluster, ROUTED)
+        old = (await pair(cluster)).network_owner
+        assert "gets no requests" in await up(cluster, ROUTED | {"image": "vpn:2"}, code=1)
+        await asyncio.sleep(10)
+        assert cluster.proxies.visit("shop.test").process is old
+
+
 async def test_the_daily_commands_keep_it_behind_its_owner():
     async with tunnel_cluster() as cluster:
         await up(cluster, arguments="s app")
@@ -259,6 +269,10 @@ async def test_a_role_joins_neither_another_stack_nor_the_rights_of_an_admin():
         await up(cluster, strong, {"image": "app:2"}, caller=role)
         said = await up(cluster, strong, others={"second": APP}, caller=role, code=1)
         assert "network of service s_vpn" in said
+        early = "service create -d --name s_early -l com.docker.stack.namespace=s"
+        early += " -l shoal.network_of=new app:1"
+        said = await output_of(cluster, early, caller=role, code=1)
+        assert "s_new, which does not exist" in said
         await deploy(cluster, "s_x", {"db": {"image": "vpn:1"}})
         for name in ("x_db", "s_x_db"):
             labels = f"-l com.docker.stack.namespace=s -l shoal.network_of={name}"
@@ -273,7 +287,7 @@ async def test_a_stack_of_the_last_release_still_deploys(monkeypatch):
     async with tunnel_cluster(workers=1) as cluster:
         await cluster.shoal("swarm update --upgrade hold")
         await cluster.manager.store.update(lambda tx: tx.change(tx.find(Cluster)[0], release=FLOOR))
-        assert "sidecars need release" in await up(cluster, code=1)
+        assert "upgrade, or remove this line" in await up(cluster, code=1)
         with monkeypatch.context() as older:
             older.setattr("common.compose.shared_networks.attach_sidecars", lambda *_: None)
             await up(cluster, vpn, DATA | on("==w1"))

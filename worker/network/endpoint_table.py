@@ -16,6 +16,7 @@ from socket import inet_aton
 from typing import Any, NamedTuple
 
 from common.protocol.endpoint_table import (
+    SERVED_BY,
     IngressBackend,
     NetworkChange,
     NetworkItem,
@@ -192,6 +193,11 @@ class EndpointTable:
             self._set(gone, None, touched)
         for item in change.puts:
             self._set(entry_key(item), item, touched)
+        touched.groups |= {
+            (network_id, sidecar[1])
+            for network_id, owner_id in touched.groups
+            for sidecar in self._names.get((network_id, SERVED_BY + owner_id.lower()), ())
+        }
         return touched
 
     def _set(self, place: Key, new: NetworkItem | None, touched: TableChanges) -> None:
@@ -328,12 +334,21 @@ class EndpointTable:
 
         Another container may have to set a task up before its health check can pass.
         """
-        members = self._members.get((network_id, service_id), {}).values()
+        members = self._serving(network_id, service_id)
         active = [item for item in members if item.active]
         return active or [item for item in members if item.starting]
 
     def has_active_tasks(self, network_id: str, service_id: str) -> bool:
-        return any(item.active for item in self._members.get((network_id, service_id), {}).values())
+        return any(item.active for item in self._serving(network_id, service_id))
+
+    def _serving(self, network_id: str, service_id: str) -> Collection[OverlayEndpoint]:
+        """Return a service's endpoints. A sidecar has its owner's, once its own are inactive."""
+        own = self._members.get((network_id, service_id), {}).values()
+        service = self._services.get(service_id)
+        owner_id = service.owner_id(network_id) if service else ""
+        if not owner_id or any(item.active for item in own):
+            return own
+        return self._members.get((network_id, owner_id), {}).values()
 
     def active_addresses(self, network_id: str, service_id: str) -> list[str]:
         """Return the addresses of a service's `backends` on a network, always in the same order.

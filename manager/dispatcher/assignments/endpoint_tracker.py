@@ -10,7 +10,7 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task
 from common.protocol.endpoint_table import PublishedPort
-from manager.dispatcher.assignments import endpoint_entries
+from manager.dispatcher.assignments import endpoint_entries, sidecar_entries
 from manager.dispatcher.assignments.endpoint_entries import Topics
 from manager.dispatcher.assignments.endpoint_subscriptions import EndpointSubscriptions
 from manager.dispatcher.assignments.endpoint_table import (
@@ -42,6 +42,7 @@ class EndpointTracker:
         self._network_users: dict[str, dict[str, None]] = {}  # network id or name -> service ids
         self._ingress: set[str] = set()  # ids of services that publish ports on all nodes
         self._removed = RemovedServices(index)
+        self._namespaces = sidecar_entries.SharedNamespaces(index.services)
 
     def unindexed_objects(self) -> list[Object]:
         """Return the known objects that the index does not have."""
@@ -73,14 +74,19 @@ class EndpointTracker:
         self._table.replace_entries(_owner(network), endpoint_entries.network_entries(network))
         for service_id in sorted(self._users_of(network.id)):
             self._put_service_entries(self._index.services[service_id])
+            self._put_partners(self._index.services[service_id])
 
     def put_service(self, old: Service | None, service: Service) -> None:
         if old is not None:
             self._note_networks(old, wanted=False)
+            self._namespaces.remove(old)
         self._note_networks(service, wanted=True)
+        self._namespaces.add(service)
         self._removed.put_service(service)
         for named in (*self._removed.namesakes(service), service):
             self._put_service_entries(named)
+        for version in filter(None, (old, service)):
+            self._put_partners(version)
         has_ports = bool(endpoint_entries.ingress_ports(service)) and not service.pending_delete
         self._set_ingress(service.id, has_ports)
         if old is None or old.spec.mode.is_single != service.spec.mode.is_single:
@@ -117,6 +123,8 @@ class EndpointTracker:
                     self._put_service_entries(service)
             case Service():
                 self._removed.remove_service(old)
+                self._namespaces.remove(old)
+                self._put_partners(old)
                 for namesake in self._removed.namesakes(old):
                     self._put_service_entries(namesake)
                 self._note_networks(old, wanted=False)
@@ -146,7 +154,18 @@ class EndpointTracker:
         name = self._networks[network_id].spec.name if network_id in self._networks else ""
         return {*self._network_users.get(network_id, ()), *self._network_users.get(name, ())}
 
+    def _put_partners(self, service: Service) -> None:
+        for partner in self._namespaces.partners(service):
+            self._put_service_entries(partner)
+
     def _put_service_entries(self, service: Service) -> None:
+        partners = self._namespaces.partners(service)
+        if sidecar_entries.is_sidecar(service):
+            owner = partners.pop() if partners else None
+            attachments = owner.spec.task_template.networks if owner else ()
+            networks = {self._network_id(each.target) for each in attachments if each.aliases}
+            service = sidecar_entries.as_attached(service, owner, networks)
+
         def stays_on(network_id: str) -> bool:
             """A new service takes the name over on its networks."""
             return self._removed.still_serves(service.id) and not any(
@@ -155,7 +174,8 @@ class EndpointTracker:
             )
 
         def aliases(network_id: str) -> tuple[str, ...]:
-            return container_names.table_aliases(service, self._networks[network_id])
+            own = container_names.table_aliases(service, self._networks[network_id])
+            return own + sidecar_entries.owner_aliases(partners, network_id)
 
         entries = endpoint_entries.service_entries(service, self._network_id, stays_on, aliases)
         self._table.replace_entries(_owner(service), entries)

@@ -208,7 +208,8 @@ def _own_addresses(
     table: NameTable, scopes: Sequence[NetworkScope], match: _Match
 ) -> LookupResult | None:
     """Return the asker's addresses, if `match` is its own service, and no other task serves it."""
-    ids = {item.service_id for item in match.items if isinstance(item, ServiceEntry)}
+    services = (item for item in match.items if isinstance(item, ServiceEntry))
+    ids = {item.owner_id(match.network_id) or item.service_id for item in services}
     if match.tasks or not ids:
         return None
     address = next(scope.address for scope in scopes if scope.network_id == match.network_id)

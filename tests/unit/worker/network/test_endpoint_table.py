@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from common.protocol.endpoint_table import (
+    SERVED_BY,
     IngressBackend,
     NetworkChange,
     NetworkItem,
@@ -63,6 +64,18 @@ def test_remote_endpoints_include_inactive_tasks_of_other_nodes() -> None:
         "10.0.1.6": RemoteEndpoint("02:42:0a:00:01:06", "192.0.2.2")
     }
     assert table.active_addresses("net", "svc") == ["10.0.1.5"]
+
+
+def test_the_vip_of_a_sidecar_follows_the_tasks_of_its_owner() -> None:
+    aliases = {"net": (SERVED_BY + "svc",)}
+    sidecar = ServiceEntry(service_id="side", name="app", vips={"net": "10.0.1.3"}, aliases=aliases)
+    earlier = msgspec.structs.replace(endpoint(4), service_id="side")
+    table = EndpointTable()
+    table.apply(NetworkChange(puts=(WEB, sidecar, earlier)))
+    assert ("net", "side") in table.apply(NetworkChange(puts=(endpoint(5),))).groups
+    assert table.active_addresses("net", "side") == ["10.0.1.4"]
+    table.apply(NetworkChange(removes=(entry_key(earlier),)))
+    assert table.active_addresses("net", "side") == ["10.0.1.5"]
 
 
 def test_endpoints_on_encrypted_networks_are_reached_through_tunnels() -> None:
