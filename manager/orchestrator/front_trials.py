@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
+from common.reason_codes import Reason
 from manager.orchestrator.reconcile_state import ServiceContext, Slot, TaskPlan, node_is_down
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.view import View
@@ -63,6 +64,8 @@ def plan_trials(context: ServiceContext, task_plan: TaskPlan) -> None:
             _end_standby(task_plan, pair.old)
         elif pair.new.status.state is not TaskState.RUNNING:
             _end_standby(task_plan, pair.old)  # its last successor may have crashed
+        elif pair.new.status.reason is Reason.LOCKED_OUT:
+            _end_standby(task_plan, pair.old)  # the new task cannot serve until this one stops
         elif not is_on_trial(slot) and context.has_front(context.service):
             task_plan.put(replace(pair.old, is_standby=True))
 

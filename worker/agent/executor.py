@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
+from common.asyncio_tasks import read_in_thread
 from common.config import GenericResourceConfig
 from common.cpu_offload import run_cpu_bound
 from common.errors import Conflict, NotFound, ShoalError
@@ -31,7 +32,7 @@ from common.protocol.exec import BackupDownload, ExecRequest, Signal
 from common.protocol.task_usage import TaskUsage
 from common.volumes.image_settings import telling_variables
 from common.waiting import at_most
-from worker.agent import container_config, inherited_files, redis_dumps
+from worker.agent import container_config, file_locks, inherited_files, redis_dumps
 from worker.agent.connection_draining import drain_connections
 from worker.agent.container_sockets import RunningContainer, may_listen, read_listeners
 from worker.agent.copy_and_port_forward import start_copy_or_forward
@@ -71,6 +72,7 @@ _PROVEN_MAX = 1000  # services whose last good spec is remembered
 # Runtimes whose sockets the node can see, unlike those of gVisor. "" is the built-in one.
 _KERNEL_SOCKETS = ("", "runc", "crun")
 _EXIT_NOTICE_S = 5.0  # for the shim's report that a process has ended
+_LOCKS_S = 5.0  # a task's open files can be on a file server that hangs
 
 
 class Executor(Protocol):
@@ -129,6 +131,10 @@ class Executor(Protocol):
 
         If that is because the task has ended, `container_state` shows its end afterwards.
         """
+        ...
+
+    async def is_locked_out(self, task_id: str) -> bool:
+        """Whether the node can see that the task needs a file lock that another program holds."""
         ...
 
     async def stop(self, task: Task) -> None:
@@ -436,6 +442,13 @@ class EngineExecutor:
             async with at_most(_EXIT_NOTICE_S):
                 await self.wait_changed(task_id, seen)
             return None
+
+    async def is_locked_out(self, task_id: str) -> bool:
+        if container := self._find(task_id):
+            with contextlib.suppress(OSError):
+                async with at_most(_LOCKS_S):
+                    return await read_in_thread(file_locks.is_locked_out, container.pid)
+        return False
 
     def running_container(self, task_id: str) -> RunningContainer | None:
         """Return the task's container, if it runs and has an address on the node's bridge."""

@@ -146,6 +146,7 @@ class TaskManager:
             self._boot = BootWatch(asyncio.get_running_loop().time(), Reason.BOOTING)
         self._has_run = status.state >= TaskState.RUNNING
         self._listening_ports = status.listening_ports
+        self._is_locked_out = False
         self._up_since = asyncio.get_running_loop().time()  # or since the daemon's start
         # When to look at the task's ports again. Earlier releases have not reported them.
         self._ports_due_s = self._up_since if boot_watch.is_watched(task) else None
@@ -507,6 +508,8 @@ class TaskManager:
         if not reason or seen.health or not (is_new or (is_revived and not is_overdue)):
             if is_new and ROUTE in self.task.service_annotations.labels:
                 await self._unless(self._stopping, self._report_if_answering(seen))
+            elif is_new and self._is_locked_out and not seen.health:
+                self._set_state(TaskState.RUNNING, "started", seen, "", Reason.LOCKED_OUT)
             else:
                 self._set_state(TaskState.RUNNING, "started", seen)
             is_unchecked = self.status.reason is not Reason.HEALTHY
@@ -529,10 +532,12 @@ class TaskManager:
             return False
         awaited = () if self._has_run else self.task.awaited_ports
         listeners = await self._executor.listeners(self.task.id) if awaited else None
+        missing = listeners is not None and listening_ports.missing(awaited, listeners)
+        is_overdue = bool(missing) and waited_s >= listening_ports.WAIT_MAX_S
+        self._is_locked_out = is_overdue and await self._executor.is_locked_out(self.task.id)
         if self._executor.container_state(self.task.id) != seen:
             return True
-        missing = listeners is not None and listening_ports.missing(awaited, listeners)
-        if missing and waited_s < listening_ports.WAIT_MAX_S:
+        if missing and not is_overdue:
             if self.status.reason is not Reason.AWAITING_PORT:
                 message = not_listening_status.WAITING
                 self._set_state(TaskState.STARTING, message, seen, "", Reason.AWAITING_PORT)

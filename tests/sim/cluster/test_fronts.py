@@ -233,3 +233,11 @@ async def test_a_good_release_goes_live_as_soon_as_without_a_trial(replicas):
 async def test_a_task_that_never_listens_beside_the_old_one_is_told_to_stop_first():
     async with shop(Program(boot_s=9999)) as cluster:
         assert "order to stop-first" in await release(cluster, 2, code=1)
+
+
+async def test_the_old_task_makes_way_for_one_that_waits_for_its_file_lock(monkeypatch):
+    monkeypatch.setattr("worker.agent.file_locks.is_locked_out", lambda _: True)
+    async with shop(Program(boot_s=9999)) as cluster, asyncio.TaskGroup() as group:
+        group.create_task(release(cluster, 2))
+        await cluster.until(lambda: images(cluster) == ["app:2"], 65)
+        change_program(only_process(cluster, "shop_app"), boot_s=0)

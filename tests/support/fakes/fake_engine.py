@@ -171,6 +171,9 @@ class FakeEngine:
     async def listeners(self, task_id: str) -> Listeners | None:
         return self.listening
 
+    async def is_locked_out(self, task_id: str) -> bool:
+        return False
+
     async def open_routed_ports(self, task: Task) -> str:
         return self.closed_port
 
