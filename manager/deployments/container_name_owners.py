@@ -26,6 +26,7 @@ class ContainerNameOwners:
     def __init__(self) -> None:
         self._watched: set[str] = set()  # ids of the networks on which names are claimed or owned
         self._dirty: set[str] = set()
+        self._before: dict[str, list[Service]] = {}  # by network id; see `decide_owners`
 
     def load_state(self, view: View) -> Iterable[None]:
         self._watched = {network.id for network in view.all(Network) if network.container_names}
@@ -38,6 +39,9 @@ class ContainerNameOwners:
         for service in (event.old, event.object):
             if isinstance(service, Service):
                 self._note_service(service)
+        if isinstance(event.old, Service) and CONTAINER_NAME in event.old.spec.labels:
+            for attachment in event.old.spec.task_template.networks:
+                self._before.setdefault(attachment.target, []).append(event.old)
 
     def _note_service(self, service: Service) -> None:
         for attachment in service.spec.task_template.networks:
@@ -52,10 +56,11 @@ class ContainerNameOwners:
     def reconcile(self, tx: Tx, now: dt.datetime) -> None:
         for network_id in sorted(self._dirty)[:NETWORKS_PER_PASS]:
             self._dirty.remove(network_id)
+            before = self._before.pop(network_id, [])
             network = tx.get(Network, network_id)
             if network is None:
                 self._watched.discard(network_id)
             elif cluster_supports(tx, "container_names"):
-                owners = decide_owners(tx, network)
+                owners = decide_owners(tx, network, before)
                 if owners != network.container_names:
                     tx.change(network, container_names=owners)

@@ -4,21 +4,26 @@ The first stack keeps a name for as long as any service there asks for it. If it
 one, a staging from the same file would get the visitors whenever production is down.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from common.compose.stack_labels import CONTAINER_NAME
+from common.model.caller_context import non_admin_caller
 from common.model.extension_labels import STACK
 from common.model.network import Network
 from common.model.service import Service
 from common.model.stack import Stack
+from common.model.volume import VolumeRecord
 from common.protocol.endpoint_table import CLAIMED_NAME, OWNED_NAME
 from manager.store.view import View
 
 _LENGTH_MAX = 63  # of a label in DNS
 
 
-def decide_owners(view: View, network: Network) -> dict[str, str]:
-    """Return the next value of `network.container_names`."""
+def decide_owners(view: View, network: Network, before: Collection[Service] = ()) -> dict[str, str]:
+    """Return the next value of `network.container_names`.
+
+    `before` has the earlier states of the services that have changed since the last decision.
+    """
     services = [s for s in view.find(Service, network=network.id) if not s.pending_delete]
     services.sort(key=lambda service: (service.created_at, service.id))
     claimants: dict[str, Service] = {}
@@ -38,6 +43,8 @@ def decide_owners(view: View, network: Network) -> dict[str, str]:
                 owners[name] = first
         elif successor := _successor(network, services, name, owners[name]):
             owners[name] = successor
+        elif _is_forgotten(view, owners[name]) and _takes_over(network, services, name, before):
+            owners[name] = _stack(claimant)
     for service in services:
         if service.spec.name.lower() in owners:
             owners[service.spec.name.lower()] = _stack(service)
@@ -60,6 +67,18 @@ def _successor(network: Network, services: Sequence[Service], name: str, owner: 
         if _stack(service) == owner
     )
     return _stack(claimant) if has_renamed else ""
+
+
+def _takes_over(
+    network: Network, services: Sequence[Service], name: str, before: Collection[Service]
+) -> bool:
+    """Whether the only service that asks for `name` has just added it to its aliases.
+
+    An older alias says nothing: a staging has it from production's file.
+    """
+    claimant, *rivals = (service for service in services if _claim(service, network) == name)
+    has_lacked = any(old.id == claimant.id and name not in _aliases(old, network) for old in before)
+    return not rivals and has_lacked and name in _aliases(claimant, network)
 
 
 def table_aliases(service: Service, network: Network) -> tuple[str, ...]:
@@ -106,6 +125,15 @@ def _obstacle(view: View, service: Service, network: Network, name: str) -> str:
     if owner is None:
         return f"also leads to another stack {place}; {remedy}"
     members = view.find(Service, stack=owner) if owner else ()
+    caller = non_admin_caller()
+    is_visible = caller is None or caller.can_access_stack(owner)  # a hidden stack looks removed
+    if owner and is_visible and is_alias and not members:
+        if _is_forgotten(view, owner):
+            return ""
+        return (
+            f"returns to the removed stack {owner} {place} if that is deployed again; to keep "
+            "the name here, deploy that stack only with another container_name"
+        )
     if any(_claim(member, network) == name for member in members):
         remedy += ". To move the name here, give that stack another container_name"
         remedy += "" if is_alias else f", and add {name} to this service's aliases:"
@@ -177,6 +205,12 @@ def _aliases(service: Service, network: Network) -> list[str]:
 def _is_down(view: View, stack: str) -> bool:
     """Whether `stack` is removed, but `stack up` would continue it."""
     return any(stored.is_removed for stored in view.find(Stack, name=stack.lower()))
+
+
+def _is_forgotten(view: View, stack: str) -> bool:
+    """Whether `stack` is removed, and has left no volumes."""
+    has_remains = view.has(Service, stack=stack) or view.has(VolumeRecord, stack=stack)
+    return bool(stack) and not has_remains
 
 
 def _stack(service: Service) -> str:

@@ -15,6 +15,7 @@ from worker.network.dns.name_resolution import NetworkScope, lookup
 
 PLAIN = {"image": "web:1", "networks": ["edge"]}
 APP = PLAIN | {"container_name": "blog-app"}
+ALIASED = APP | {"networks": {"edge": {"aliases": ["blog-app"]}}}
 
 
 @contextlib.asynccontextmanager
@@ -26,7 +27,7 @@ async def cluster_with_proxy():
 
 
 async def deploy(cluster, stack, services, **options):
-    file = {"services": services, "networks": {"edge": {"external": True}}}
+    file = {"services": services, "networks": {"edge": {"external": True}}, "volumes": {"d": {}}}
     cluster.write({"compose.yaml": json.dumps(file)})
     return await output_of(cluster, f"stack deploy {stack}", **options)
 
@@ -145,3 +146,31 @@ async def test_a_container_name_keeps_no_role_from_the_names_of_its_stack():
         await deploy(cluster, "staging", services)
         await deploy(cluster, "pr", services, caller=deploy_role("pr"))
         assert await reached(cluster, "pr_app") == {"pr_app"}
+
+
+@pytest.mark.parametrize(("flags", "keeper"), [("--volumes", "blog_app"), ("", "staging_app")])
+async def test_a_new_alias_takes_the_name_from_a_removed_stack(flags, keeper):
+    data = {"volumes": ["d:/data"]}
+    async with cluster_with_proxy() as cluster:
+        await deploy(cluster, "staging", {"app": APP | data})
+        await deploy(cluster, "blog", {"app": APP})
+        await cluster.shoal(f"stack rm {flags} staging")
+        assert not await reached(cluster)
+        assert "add blog-app to its aliases" in (await cluster.attempt("why blog")).output
+        said = await deploy(cluster, "blog", {"app": ALIASED})
+        assert "is taken" not in said
+        assert ("returns to the removed stack" in said) == (keeper == "staging_app")
+        assert await reached(cluster) == {"blog_app"}
+        assert "not reached" not in (await cluster.attempt("why blog")).output
+        await deploy(cluster, "staging", {"app": ALIASED | data})
+        assert await reached(cluster) == {keeper}
+
+
+async def test_an_alias_from_the_same_file_takes_no_name_from_production():
+    async with cluster_with_proxy() as cluster:
+        for stack in ("blog", "staging"):
+            await deploy(cluster, stack, {"app": ALIASED})
+        await cluster.shoal("stack rm blog")
+        for stack in ("staging", "blog"):
+            await deploy(cluster, stack, {"app": ALIASED | {"image": "web:2"}})
+        assert await reached(cluster) == {"blog_app"}
