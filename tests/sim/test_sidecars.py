@@ -387,3 +387,22 @@ async def test_why_blames_it_and_not_the_route_of_its_owner():
         await up(cluster, ROUTED, on("==gone"), "--detach s")
         await asyncio.sleep(130)
         assert "shoal why s_app" in (await cluster.attempt("why s_vpn")).output
+
+
+@pytest.mark.release_check
+@pytest.mark.parametrize(
+    ("arguments", "update"),
+    [("s", {}), ("--rollback-on-failure s", {}), ("s", {"failure_action": "rollback"})],
+)
+async def test_the_old_owner_outlasts_two_broken_releases(arguments, update):
+    routed = ROUTED | {"deploy": ROUTED["deploy"] | {"update_config": update}}
+    async with tunnel_cluster() as cluster:
+        await up(cluster, routed)
+        old = (await pair(cluster)).network_owner
+        for status in (500, 502):
+            cluster.registry.push(f"vpn:{status}", Program(ports=(), http_status=status))
+            await up(cluster, routed | {"image": f"vpn:{status}"}, arguments=arguments, code=1)
+            await pair(cluster)
+            assert cluster.proxies.visit("shop.test").process is old
+        await up(cluster, routed | {"image": "vpn:2"})
+        assert (await pair(cluster)).network_owner.image == "vpn:2"
