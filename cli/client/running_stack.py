@@ -3,7 +3,7 @@
 from cli.client.client import Client
 from common.compose.shared_networks import RELEASE, RunningStack
 from common.model.extension_labels import STACK
-from common.release_versions import is_older
+from common.release_versions import is_older, release_in_engine_version
 
 
 def fetch_running_stack(client: Client, stack: str) -> RunningStack:
@@ -25,6 +25,8 @@ def fetch_running_stack(client: Client, stack: str) -> RunningStack:
         node["Description"]["Hostname"]
         for node in client.get("/nodes")
         if node["Status"]["State"] == "ready" or node["ID"] in used
-        if is_older(node["Description"]["Engine"]["EngineVersion"], RELEASE)
+        if is_older(
+            release_in_engine_version(node["Description"]["Engine"]["EngineVersion"]), RELEASE
+        )
     ]
     return RunningStack(ports, sorted(old_nodes))

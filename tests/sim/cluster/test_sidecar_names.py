@@ -7,6 +7,8 @@ import pytest
 
 from common.model.service import Service
 from common.model.task import Task
+from common.release_versions import next_release
+from common.version import VERSION
 from tests.sim.cluster.steps import deploy_role, output_of
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import only_process
@@ -115,7 +117,7 @@ async def test_it_waits_for_old_nodes_and_outlasts_the_network_of_its_vip(monkey
     async with simulated_cluster() as cluster:
         await up_as_last_release(cluster, monkeypatch)
         with monkeypatch.context() as newer:
-            newer.setattr("cli.client.running_stack.RELEASE", "99.0.0")
+            newer.setattr("cli.client.running_stack.RELEASE", next_release(VERSION))
             assert "on all nodes; upgrade m1" in await up(cluster, **ROLE)
         await up(cluster)
         other = {"networks": ["other"]}
