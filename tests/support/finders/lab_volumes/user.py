@@ -435,8 +435,13 @@ class VolumeUser:
             self._promote(machine)
 
     def _promote(self, machine: Machine) -> None:
+        def is_member() -> bool:
+            # A machine that was demoted while it was away still takes itself for a manager.
+            status = self._judge.get(f"/nodes/{_node_id(machine)}").get("ManagerStatus") or {}
+            return status.get("Reachability") == "reachable" and _is_manager(machine)
+
         self._insist("node", "promote", machine.name)
-        wait_until(lambda: _is_manager(machine), f"{machine.name} is a manager", 30)
+        wait_until(is_member, f"{machine.name} is a manager", 30)
 
     def _remove_lost_nodes(self) -> None:
         present = set(map(_node_id, self._cluster.machines))
