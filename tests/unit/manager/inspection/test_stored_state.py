@@ -95,7 +95,8 @@ LEFT_OUT = {
     "`stack config` prints the file": """Stack.source StackInputs.template StackInputs.directory
         StackInputs.scopes""",
     "its name, and its labels, which are listed one by one": "Stack.spec",
-    "the file states it": "x-shoal.no_network x-shoal.restart_with x-shoal.container_name",
+    "the file states it": """x-shoal.no_network x-shoal.restart_with x-shoal.container_name
+        x-shoal.aliases""",
     "it is only in requests": "EnvFile.sources",
     "the stack is removed by then; `stack env ls` lists the variables": """Stack.leftover
         StackExpiry.is_over Deployment.is_suspended""",
