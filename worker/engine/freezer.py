@@ -69,6 +69,19 @@ class Freezer:
             self._publish(container, "unpause")
             container.wake_waiters()
 
+    async def is_pause_over(self, container: Container) -> bool:
+        """Whether a container that an earlier daemon has recorded as paused should run.
+
+        That daemon may have crashed during a commit, or before it recorded an unpause.
+        """
+        if container.current.frozen_for_commit:
+            return True
+        cgroup = self.cgroup(container)
+        try:
+            return not await run_in_thread_shielded(self._hierarchy.is_frozen, cgroup)
+        except OSError:  # the container has just ended
+            return False
+
     async def thaw(self, containers: Iterable[Container]) -> None:
         """Unfreeze these containers. An earlier daemon may have crashed while it paused them."""
 

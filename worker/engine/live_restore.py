@@ -220,7 +220,7 @@ class ContainerRestorer:
             container.current.manually_stopped = False
             self._lifecycle.record_start(container, report)
             await self._lifecycle.save_state(container)
-        if container.state == "paused" and container.current.frozen_for_commit:
+        if container.state == "paused" and await self._lifecycle.freezer.is_pause_over(container):
             container.current.frozen_for_commit = False
             try:
                 await self._lifecycle.freezer.unpause(container)

@@ -107,6 +107,17 @@ async def test_a_new_daemon_thaws_containers_that_were_frozen(node: EngineNode) 
     assert engine.find(ref).exit_code == 137
 
 
+async def test_an_unpause_that_was_not_recorded_is_completed(node: EngineNode) -> None:
+    thawed, paused = [await started(node.engine, "sleep 100") for _ in range(2)]
+    await node.engine.pause(thawed)
+    await node.engine.pause(paused)
+    hierarchy = cgroups.detect(str(node.config.cgroup_root))
+    hierarchy.freeze(f"{node.config.cgroup_parent}/{thawed}", False)
+    engine = await node.restart(orderly=False)
+    assert engine.find(thawed).state == "running"
+    assert engine.find(paused).state == "paused"
+
+
 async def test_the_exit_code_is_known_if_no_daemon_ran_at_the_end(node: EngineNode) -> None:
     script = "until [ -e /go ]; do sleep 0.01; done; echo late; exit 6"
     ref = await started(node.engine, script)
