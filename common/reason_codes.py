@@ -79,7 +79,7 @@ class Reason(enum.StrEnum):
     GROUP_TURN = enum.auto()  # another member of its group is being replaced
     GROUP_MAJORITY = enum.auto()  # its group cannot spare another member
     NODE_SILENT = enum.auto()  # the old task keeps running while a node misses heartbeats
-    NODE_DOWN = enum.auto()  # a replica there may still run, or has yet to be replaced
+    NODE_DOWN = enum.auto()  # a replica there may still run, or has yet to be replaced or restarted
     TASK_UNPLACED = enum.auto()
     TASK_FAILED = enum.auto()  # so the update is paused, or being rolled back
     REBALANCING_FAILED = enum.auto()

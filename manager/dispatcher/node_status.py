@@ -12,6 +12,7 @@ from common.model.task import Task, TaskState, TaskStatus
 from common.protocol.dispatcher import Hello, ManagerAddress
 from common.reason_codes import Reason
 from manager.dispatcher.requests import network_attachments
+from manager.dispatcher.status_updates import mark_reboot
 from manager.orchestrator.node_reconnect import keep_unreplaced_tasks
 from manager.store.node_version_checks import cluster_supports
 from manager.store.store import Tx, View
@@ -75,6 +76,19 @@ def set_ready(tx: Tx, node_id: str, hello: Hello) -> None:
         tx.put(told)
         if node.index and node.status.state is NodeState.DOWN:
             keep_unreplaced_tasks(tx, replace(told, status=node.status))
+        if told.boot_id != node.boot_id:
+            _mark_rebooted_tasks(tx, told)
+
+
+def _mark_rebooted_tasks(tx: Tx, node: Node) -> None:
+    """Keep the loops from counting on tasks that `node` has yet to start again.
+
+    Those that do not fit into the transaction are marked with the node's first reports.
+    """
+    for task in tx.find(Task, node_id=node.id):
+        status = mark_reboot(task.status, node)
+        if status is not task.status and task.desired_state.to_run and not tx.is_full:
+            tx.put(replace(task, status=status))
 
 
 def _initial_checks(view: View, node: Node) -> NodeCheckResults | None:

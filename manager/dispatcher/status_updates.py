@@ -15,6 +15,7 @@ from itertools import islice
 import msgspec
 
 from common.health.listening_ports import PORTS_MAX
+from common.model.node import Node
 from common.model.task import Task, TaskState, TaskStatus
 from common.protocol import validate_agent_reports
 from common.protocol.dispatcher import StatusReport
@@ -49,6 +50,17 @@ def _mark_restart(old: TaskStatus, new: TaskStatus) -> TaskStatus:
     return msgspec.structs.replace(new, state=old.state, reason_code=Reason.RESTARTING.value)
 
 
+def mark_reboot(status: TaskStatus, node: Node | None) -> TaskStatus:
+    """Return `status`. If `node` has rebooted since, say that the task is not up yet.
+
+    The agent reports a task that it starts again only once it can take requests.
+    """
+    has_rebooted = node and node.boot_id and status.boot_id not in ("", node.boot_id)
+    if not (has_rebooted and status.is_up) or status.err:  # an error keeps its own reason
+        return status
+    return msgspec.structs.replace(status, reason_code=Reason.RESTARTING.value)
+
+
 def _with_run_time(old: TaskStatus, new: TaskStatus) -> TaskStatus:
     ran_s = 0.0
     if old.state is TaskState.RUNNING and new.state.has_ended:
@@ -68,12 +80,10 @@ def store_statuses(
         if tx.is_full:
             return list(statuses)[count:]
         task = tx.get(Task, id)
-        status = _mark_restart(task.status, reported) if task is not None else reported
-        if (
-            task is not None
-            and task.node_id == node_of[id]
-            and is_newer_status(task.status, status)
-        ):
+        if task is None or task.node_id != node_of[id]:
+            continue
+        status = mark_reboot(_mark_restart(task.status, reported), tx.get(Node, task.node_id))
+        if is_newer_status(task.status, status):
             old = task.status
             has_error = old.err and old.reason not in (Reason.VOLUME_IN_USE, Reason.AWAITING_DISK)
             if status.state is TaskState.SHUTDOWN and not status.err and has_error:

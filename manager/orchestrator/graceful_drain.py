@@ -24,6 +24,7 @@ from manager.orchestrator.reconcile_state import (
     TaskPlan,
     eviction_time,
     has_writable_mount,
+    is_on_down_node,
     is_unassigned,
     node_is_down,
     node_is_drained,
@@ -152,6 +153,8 @@ def _last_replica(
             continue
         if task.status.state.has_node and node_is_drained(context.node(task.node_id)):
             is_needed = True  # this pass replaces it
+        elif node_waits.is_restarting(task) and not is_on_down_node(context, task):
+            is_needed = True
         elif task.status.state is TaskState.RUNNING and task.node_id not in context.silent_nodes():
             return frozenset()
         else:

@@ -35,7 +35,8 @@ _RECHECK = dt.timedelta(seconds=0.25)
 class StopGuard:
     """Holds back a stop-first update while a node is unavailable. Valid for one reconcile pass.
 
-    With `is_rolling`, the last replica that serves waits for those whose nodes are down.
+    With `is_rolling`, the last replica that serves waits for those whose nodes are down, or are
+    starting them again.
     """
 
     def __init__(
@@ -63,8 +64,11 @@ class StopGuard:
         silent = [id for id in context.silent_nodes() if _is_involved(context, slot, id)]
         if not (silent or self._is_rolling) or self._has_other_replica(slot):
             return NO_CAUSE
-        if self._is_rolling and any(map(_works, slot.active)) and (lost := self._awaited_replica):
-            return down_node_cause(context, lost)
+        if self._is_rolling and any(map(_works, slot.active)):
+            if lost := self._awaited_replica:
+                return down_node_cause(context, lost)
+            if restarting := self._restarting_replica:
+                return _restart_cause(context, self._task_plan, restarting)
         return _silent_node_cause(context, self._task_plan, silent[0]) if silent else NO_CAUSE
 
     def _has_other_replica(self, slot: Slot) -> bool:
@@ -75,10 +79,7 @@ class StopGuard:
         for index in reversed(range(len(keys))):
             if keys[index] == slot.key:
                 continue
-            if any(
-                _is_running(context, task) and task.node_id not in context.silent_nodes()
-                for task in slots[keys[index]].active
-            ):
+            if any(_is_known_to_serve(context, task) for task in slots[keys[index]].active):
                 return True
             del keys[index]  # no task begins to serve within a pass
         return False
@@ -102,6 +103,17 @@ class StopGuard:
                 if until and not self._is_rollback and context.capacity(task.slot) > 1:
                     return task
         return None
+
+    @functools.cached_property
+    def _restarting_replica(self) -> Task | None:
+        tasks = (task for slot in self._task_plan.slots().values() for task in slot.active)
+        restarting = (task for task in tasks if is_restarting(task))
+        return next((task for task in restarting if _is_running(self._context, task)), None)
+
+
+def is_restarting(task: Task) -> bool:
+    """Whether the node of `task` starts it again, as after a reboot, and knows of no obstacle."""
+    return task.status.reason is Reason.RESTARTING and not task.status.err
 
 
 def holds_up_drain(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bool:
@@ -158,6 +170,13 @@ def _silent_node_cause(context: ServiceContext, task_plan: TaskPlan, node_id: st
     return Cause(Reason.NODE_SILENT, text)
 
 
+def _restart_cause(context: ServiceContext, task_plan: TaskPlan, task: Task) -> Cause:
+    task_plan.schedule_wakeup(context.now + _RECHECK)
+    name = _name(context, task.node_id)
+    text = f"waits for replica {task.slot or name}, which node {name} is starting again"
+    return Cause(Reason.NODE_DOWN, text)
+
+
 def _is_involved(context: ServiceContext, slot: Slot, node_id: str) -> bool:
     """Whether the silent node has a task of `slot`, or may send requests to one."""
     networks = context.silent_nodes()[node_id]
@@ -178,6 +197,11 @@ def _may_get_successor(context: ServiceContext, node_id: str) -> bool:
 
 def _is_running(context: ServiceContext, task: Task) -> bool:
     return task.status.state is TaskState.RUNNING and not node_is_down(context.node(task.node_id))
+
+
+def _is_known_to_serve(context: ServiceContext, task: Task) -> bool:
+    is_heard = task.node_id not in context.silent_nodes()
+    return is_heard and task.status.is_up and _is_running(context, task)
 
 
 def _works(task: Task) -> bool:
