@@ -32,10 +32,7 @@ ON_FAILURE = RestartPolicy(condition="on-failure")
 JOB = replace(build.service().spec, mode=ServiceMode(global_job=GlobalJob()))
 ROUTED = {"shoal.route": "shop.test:80"}
 CHECKED = ContainerSpec(image="checked", healthcheck=PATIENT_CHECK)
-STALE_STATUS = pytest.mark.xfail(
-    raises=AssertionError, reason="a status from before its node's reboot counts as healthy"
-)
-RESTARTS = ["crash without a leader", pytest.param("reboot", marks=STALE_STATUS)]
+RESTARTS = ["crash without a leader", "reboot"]
 
 
 class ServiceDriver(DeploymentDriver):
@@ -251,9 +248,6 @@ async def test_a_move_fails_if_tasks_crash_just_after_their_start(cluster, lifet
     assert "is done, but web: a task failed" in last.error if lifetime_s else last.is_done
 
 
-@pytest.mark.xfail(
-    raises=AssertionError, reason="`listeners` waits for an end that the engine already knows"
-)
 async def test_a_crash_just_before_its_node_looks_at_its_ports_is_no_success(cluster, monkeypatch):
     async def crash_and_look(executor, task_id):
         cluster.simulation.started[-1].exit(1)

@@ -439,8 +439,9 @@ class EngineExecutor:
         except OSError:
             # The process has ended, and the engine learns that a moment later. Until then, the
             # task would pass for one that runs, with ports that cannot be seen.
-            async with at_most(_EXIT_NOTICE_S):
-                await self.wait_changed(task_id, seen)
+            if seen.is_live:
+                async with at_most(_EXIT_NOTICE_S):
+                    await self.wait_changed(task_id, seen)
             return None
 
     async def is_locked_out(self, task_id: str) -> bool:
