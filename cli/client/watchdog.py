@@ -14,10 +14,9 @@ from cli.client.retry import NOTICE_S, SILENCE_S, waiting_notice
 
 # Time is counted in ticks, so that a command that was suspended does not blame the daemon.
 TICK_S = 0.5
-# The first ping is sent after this many seconds without data.
+# A ping is sent this long after the last data or answered ping. It has the rest of NOTICE_S for its
+# answer. Over ssh it shares the command's login, so it costs only a few small packets.
 QUIET_S = 1.5
-# After an answered ping, the next one is sent this much later.
-PING_PERIOD_S = 5.0
 FAIL_OVER_S = 5.0  # try another manager if a ping is unanswered for this long
 # Work that may itself have made the machine swap gets this timeout instead of SILENCE_S.
 OVERLOAD_S = 600.0
@@ -61,7 +60,7 @@ class Watchdog:
     def record_data(self) -> None:
         """Record that the daemon has sent or taken data."""
         with self._lock:
-            self._overdue_s = min(self._overdue_s, -QUIET_S)
+            self._overdue_s = -QUIET_S
             self._silent_s = 0
 
     def _run(self) -> None:
@@ -90,7 +89,8 @@ class Watchdog:
             self._start_unless_running(self._fail_over)
         # While a process is attached, the terminal and standard error are its own.
         is_attached = any(each.is_hijacked for each in connections)
-        if NOTICE_S <= overdue_s < NOTICE_S + TICK_S and not is_attached:
+        # The first tick after a sign of life comes early, so the notice waits for one more.
+        if NOTICE_S < QUIET_S + overdue_s <= NOTICE_S + TICK_S and not is_attached:
             self._note(waiting_notice(self._host))
 
     def _start_unless_running(self, work: Callable[[], None]) -> None:
@@ -113,9 +113,7 @@ class Watchdog:
             # requests.
             if isinstance(error, OSError) and error.errno in (*NO_ROUTE, errno.EAGAIN):
                 return
-        with self._lock:
-            self._overdue_s = -PING_PERIOD_S
-            self._silent_s = 0
+        self.record_data()
 
     def _fail_over(self) -> None:
         if self._find_other():

@@ -169,7 +169,7 @@ def test_no_other_node_is_changed_in_place_of_the_first(line: str, tmp_path: Pat
 
 @pytest.fixture
 def secure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Any, Client]]:
-    for name in ("TICK_S", "QUIET_S", "PING_PERIOD_S"):
+    for name in ("TICK_S", "QUIET_S"):
         monkeypatch.setattr(watchdog, name, 0.01)
     cert, key = str(tmp_path / "cert"), str(tmp_path / "key")
     make = (

@@ -103,7 +103,7 @@ def test_a_slow_request_outlasts_the_limit_while_pings_are_answered(daemons, mon
     monkeypatch.setattr(watchdog.Watchdog, "_start_unless_running", lambda _, work: work())
     monkeypatch.setattr(watchdog, "SILENCE_S", 60)
     with open_stream(Client(daemon.host, notes.append)) as stream:
-        daemon.wait_for_pings(int(2 * watchdog.SILENCE_S / watchdog.PING_PERIOD_S))
+        daemon.wait_for_pings(int(2 * watchdog.SILENCE_S / watchdog.QUIET_S))
         daemon.finish.set()
         assert (stream.read(), notes) == (b"first\nlast\n", [])
 
@@ -157,7 +157,7 @@ def pass_silence(monkeypatch):
     """Return a function that lets seconds pass for a watchdog. No ping is answered."""
     ticks, idle = threading.Semaphore(0), threading.Semaphore(0)
     run = watchdog.Watchdog._run
-    threads = []
+    threads, has_ticked = [], set()
 
     def run_and_report(self):
         threads.append(threading.current_thread())
@@ -165,8 +165,10 @@ def pass_silence(monkeypatch):
         idle.release(10_000)
 
     def wait_for_tick():
-        if threading.current_thread() in threads:
-            idle.release()
+        if (thread := threading.current_thread()) in threads:
+            if thread in has_ticked:
+                idle.release()
+            has_ticked.add(thread)
             ticks.acquire()
         else:  # the watchdog of an earlier test
             threading.Event().wait(0.002)
@@ -182,6 +184,25 @@ def pass_silence(monkeypatch):
     monkeypatch.setattr(watchdog.Watchdog, "_start_unless_running", lambda *_: None)
     yield pass_silence
     ticks.release(10_000)
+
+
+@pytest.mark.parametrize("last_sign", ["data", "ping"])
+def test_the_notice_comes_three_seconds_after_the_last_sign_of_life(
+    daemons, pass_silence, last_sign
+):
+    notes = []
+    client = Client(daemons[0].host, notes.append)
+    with open_stream(client) as stream:
+        assert stream.readline() == b"first\n"
+        if last_sign == "ping":
+            pass_silence(3)  # the answer is slow, but in time
+            client.watchdog._ping()
+        pass_silence(3)
+        assert notes == []
+        pass_silence(watchdog.TICK_S)
+        assert notes == [f"Waiting for the daemon at {client.host} to answer"]
+        pass_silence(30)
+        assert len(notes) == 1
 
 
 def test_an_upload_that_crowds_out_the_pings_goes_on(pass_silence):
