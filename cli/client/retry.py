@@ -101,18 +101,19 @@ class ManagerRetry:
         self._before_retry()
         host = self._client.host
         time.sleep(self._pause_s)
+        self._tell_if_due(host, error)  # first, because the search for another host can be slow
         if not self._same_manager:
             self._client.fail_over()
         self._failed_hosts.add(host)
-        if self._client.host not in self._failed_hosts:
-            return True
-        now_s = time.monotonic()
-        if now_s - self._failed_s > self._limit_s:
-            return False
-        if now_s - self._answered_s >= NOTICE_S and not self._has_told:
+        is_in_time = time.monotonic() - self._failed_s <= self._limit_s
+        return is_in_time or self._client.host not in self._failed_hosts
+
+    def _tell_if_due(self, host: str, error: Exception) -> None:
+        if not self._failed_hosts and _is_silence(error):
+            return  # the watchdog has just named a frozen daemon
+        if time.monotonic() - self._answered_s >= NOTICE_S and not self._has_told:
             self._has_told = True
             self._client.note(waiting_notice(host, error))
-        return True
 
 
 def waiting_notice(host: str, error: Exception | None = None) -> str:
