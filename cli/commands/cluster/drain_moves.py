@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError, ServicesNotReady
+from cli.client.errors import ApiError, CliError, MalformedResponse, ServicesNotReady
 from cli.output import format as fmt
 from cli.output.views.local_volumes import is_unknown_api_path
 from cli.waiting.volume_move import VolumeMoveWatcher
@@ -21,7 +21,10 @@ def fetch_advice(client: Client, node_id: str) -> list[DrainMove]:
     """Return the moves without the slow checks, or none if the leader cannot plan them."""
     try:
         return list(client.get(f"/shoal/nodes/{node_id}/moves"))
-    except CliError:  # a drain works without them, as under a leader before 0.8.0
+    except (CliError, OSError, MalformedResponse) as error:  # a drain works without them
+        is_older = isinstance(error, ApiError) and is_unknown_api_path(error)  # before 0.8.0
+        if not is_older:
+            click.echo(f"Warning: cannot tell how to move the node's volumes: {error}", err=True)
         return []
 
 

@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError
+from cli.client.errors import ApiError, CliError, MalformedResponse
 from cli.main import shoal
 from cli.waiting.drain import DrainTimeout, wait_drained
 
@@ -138,6 +138,22 @@ def test_an_older_leader_moves_no_volumes_and_drains_nothing(monkeypatch) -> Non
     result, changes = run(monkeypatch, "node", "drain", "--move-volumes", "m3")
     assert (result.exit_code, changes) == (1, [])
     assert "needs managers with 0.8.0" in f"{result.stderr}{result.exception}"
+
+
+@pytest.mark.parametrize(
+    ("error", "is_said"),
+    [
+        (ApiError(404, "page not found"), False),
+        (ApiError(409, "the leading manager m1 has an earlier release of Shoal"), False),
+        (ApiError(503, "too slow"), True),
+        (MalformedResponse("cut off"), True),
+        (ConnectionResetError("reset"), True),
+    ],
+)
+def test_a_drain_says_why_it_has_no_moves_unless_the_leader_is_older(monkeypatch, error, is_said):
+    result, changes = run(monkeypatch, "node", "drain", "m3", moves=error)
+    assert (result.exit_code, result.stdout, changes) == (0, "m3\n", ["/nodes/n3/update"])
+    assert (str(error) in result.stderr) is is_said
 
 
 def test_a_drain_works_without_its_plan(monkeypatch: pytest.MonkeyPatch) -> None:
