@@ -60,6 +60,14 @@ class LeaderTimeout(CliError):
     """Timed out waiting for a leader. Not an ApiError, so that outer loops do not retry it."""
 
 
+class RetryableError(CliError):
+    """Something has failed that may work in a moment. `awaited` completes "Waiting for"."""
+
+    def __init__(self, message: str, *, awaited: str) -> None:
+        super().__init__(message)
+        self.awaited = awaited
+
+
 class NoResponse(CliError):
     """A request has got no response."""
 

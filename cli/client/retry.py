@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Protocol, TypeVar
 
-from cli.client.errors import ApiError, CliError, ConnectionLost, MalformedResponse
+from cli.client.errors import ApiError, CliError, ConnectionLost, MalformedResponse, RetryableError
 
 T = TypeVar("T")
 
@@ -118,6 +118,8 @@ class ManagerRetry:
 
 def waiting_notice(host: str, error: Exception | None = None) -> str:
     """Return the line that says what a command waits for after `error`."""
+    if isinstance(error, RetryableError):
+        return f"Waiting for {error.awaited}"
     if not isinstance(error, ApiError):
         return f"Waiting for the daemon at {host} to answer"
     if error.is_leaderless:

@@ -28,7 +28,7 @@ class ClusterRestore(NamedTuple):
     def is_in_progress(self, manager: Client) -> bool:
         """Whether the lost nodes are yet to be replaced. Raises CliError for another cluster."""
         body = to_builtins(self.kit)
-        found = cluster_join.retry_until_deadline(lambda: _unless_refused(manager, body))
+        found = cluster_join.retry_until_deadline(manager, lambda: _unless_refused(manager, body))
         if found.get("IsDrill", False) != self.is_drill:
             how = "without" if self.is_drill else "with"
             raise CliError(

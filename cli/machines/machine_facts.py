@@ -4,8 +4,8 @@ import contextlib
 import re
 from typing import Any, NamedTuple
 
-from cli.client.errors import CliError
-from cli.machines.cluster_join import RetryableError, retry_until_deadline
+from cli.client.errors import CliError, RetryableError
+from cli.machines.cluster_join import retry_until_deadline
 from cli.machines.ssh_session import SshSession
 from common.release_versions import release_in_engine_version
 
@@ -113,11 +113,11 @@ def _settled(login: SshSession) -> Any:
     def attempt() -> Any:
         info = login.daemon_client.get("/info")
         if info["Swarm"]["LocalNodeState"] == "pending":
-            raise RetryableError
+            raise RetryableError("it is pending", awaited=f"{login.name} to reach its cluster")
         return info
 
     try:
-        return retry_until_deadline(attempt, _JOIN_S)
+        return retry_until_deadline(login.daemon_client, attempt, _JOIN_S)
     except RetryableError:
         return login.daemon_client.get("/info")
 

@@ -354,12 +354,11 @@ class NodeProvisioner:
             ids.append(machines.pop(0).login.daemon_client.get("/info")["Swarm"]["NodeID"])
         elif self._options.new_cluster:
             ids.append(self._enter(machines.pop(0), "/swarm/init", {}))
-        token = cluster_join.retry_until_deadline(lambda: self._manager.get("/swarm"))[
-            "JoinTokens"
-        ]["Worker"]
+        manager = self._manager
+        swarm = cluster_join.retry_until_deadline(manager, lambda: manager.get("/swarm"))
         body = {
-            "JoinToken": token,
-            "RemoteAddrs": cluster_join.manager_addresses(cluster_join.fetch_nodes(self._manager)),
+            "JoinToken": swarm["JoinTokens"]["Worker"],
+            "RemoteAddrs": cluster_join.manager_addresses(cluster_join.fetch_nodes(manager)),
         }
         return ids + _each(lambda one: self._enter(one, "/swarm/join", body), machines)
 

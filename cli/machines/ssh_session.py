@@ -31,13 +31,24 @@ class SshFailed(CliError):
 class SshSession:
     """An SSH connection to one machine. `run` aborts in-flight requests of `daemon_client`."""
 
-    def __init__(self, *, name: str, destination: SshUrl, control: Path) -> None:
-        """`name` is the machine as the user wrote it. `control` is a free path for ssh's socket."""
+    def __init__(
+        self,
+        *,
+        name: str,
+        destination: SshUrl,
+        control: Path,
+        note: Callable[[str], object] = lambda _: None,
+    ) -> None:
+        """`name` is the machine as the user wrote it. `control` is a free path for ssh's socket.
+
+        `note` prints what `daemon_client` waits for.
+        """
         self.name = name
         self.destination = destination
         self.host = destination.host
         self.user = ""
         self.ssh_port = ""  # the port of sshd, as the machine sees it
+        self.note = note
         self._control = control
         self._sudo: tuple[str, ...] = ()
         self._password = b""  # with its line end; sudo reads it before the command's own input
@@ -182,7 +193,7 @@ class _Daemon(Client):
     """Multiplexes requests over one `dial-stdio`: a process per poll overloads a slow node."""
 
     def __init__(self, login: SshSession, dial_stdio: SharedSshSession) -> None:
-        super().__init__(f"ssh://{login.name}")
+        super().__init__(f"ssh://{login.name}", login.note)
         self._shared_login = dial_stdio
         self._login = login
 

@@ -9,12 +9,12 @@ import math
 import shutil
 import time
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError, MalformedResponse
+from cli.client.errors import ApiError, CliError, MalformedResponse, RetryableError
+from cli.client.retry import ManagerRetry
 from cli.machines import host_setup, local_repository, moved_tasks, restart_hold, upgrade_plan
 from cli.machines.machine_facts import MachineFacts, gather_facts, has_connected, running_version
 from cli.machines.release_packages import ReleasePackages, build_command
@@ -74,7 +74,7 @@ class NodeUpgrader:
         facts = gather_facts(login)
         if facts.package and not facts.release:
             with contextlib.suppress(CliError):  # the plan deals with a daemon that stays away
-                self._wait(lambda: login.daemon_client.get("/info"), _RESTART_S)
+                self._wait_for_daemon(login, _RESTART_S)
                 facts = gather_facts(login)
         self._examined.append(_Machine(login, facts))
 
@@ -253,17 +253,37 @@ class NodeUpgrader:
             return self._wait(self._fetch_members, _RESTART_S)
         return self._fetch_members()
 
-    def _wait(self, attempt: Callable[[], T], limit_s: float = math.inf) -> T:
+    def _wait(
+        self,
+        attempt: Callable[[], T],
+        limit_s: float = math.inf,
+        *,
+        awaited: str = "a manager that has a leader",
+    ) -> T:
         """Repeat `attempt` until it raises no error, or the timeout or `limit_s` has passed."""
         wait_s = min(self._options.timeout_s, limit_s)
-        end = time.monotonic() + wait_s
-        while True:
+        end_s = time.monotonic() + wait_s
+
+        def ask() -> T:
             try:
                 return attempt()
             except _NO_ANSWER as error:
-                if time.monotonic() > end:
-                    raise CliError(f"{error} (waited {wait_s:g} s)") from error
-            time.sleep(_PAUSE_S)
+                raise RetryableError(f"{error} (waited {wait_s:g} s)", awaited=awaited) from error
+
+        retry = ManagerRetry(
+            self._client,
+            lambda _: time.monotonic() <= end_s,
+            same_manager=True,  # `attempt` chooses among the logins, and SHOAL_HOST may be unset
+            limit_s=math.inf,
+            pause_s=_PAUSE_S,
+        )
+        return retry.call(ask)
+
+    def _wait_for_daemon(self, login: SshSession, limit_s: float = math.inf) -> Any:
+        """Return the `/info` of a daemon that may be restarting."""
+        daemon = login.daemon_client
+        awaited = f"the daemon at {daemon.host} to answer"
+        return self._wait(lambda: daemon.get("/info"), limit_s, awaited=awaited)
 
     def _back_up(self) -> None:
         now = dt.datetime.now(dt.UTC)
@@ -308,7 +328,7 @@ class NodeUpgrader:
         if is_older(self._wait(works_as), release):
             self._say(f"finalizing the upgrade to {release}")
             self._replace_choice("auto", "finish")
-            self._wait(check)
+            self._wait(check, awaited=f"the cluster to work as {release}")
             self._replace_choice("finish", "auto")
 
     # --- one node after the other
@@ -331,7 +351,7 @@ class NodeUpgrader:
             if id in members and not members[id].is_working:
                 member = self._members[id]
                 try:
-                    self._wait(partial(self._check_node, id, member.release))
+                    self._wait_for_node(member, member.release)
                 except CliError as error:
                     self._name_moved_tasks()
                     message = self._stop_message(member, before, member.release, error)
@@ -348,8 +368,9 @@ class NodeUpgrader:
                 self._hold_tasks(member, before)
                 self._install(login, self._options.packages.get(release, facts.arch).data, version)
             self._say(f"{member.name}: waiting for its node")
-            self._wait(lambda: self._check_daemon(login, version))
-            self._wait(lambda: self._check_node(member.id, release))
+            awaited = f"{member.name} to return with {version}"
+            self._wait(lambda: self._check_daemon(login, version), awaited=awaited)
+            self._wait_for_node(member, release)
         except CliError as error:
             if not isinstance(error, SshFailed):  # the installation outlasts its connection
                 restart_hold.end(login)
@@ -388,7 +409,7 @@ class NodeUpgrader:
     def _install(self, login: SshSession, package: bytes, version: str) -> None:
         host_setup.install(login, package, (), (), self._say)
         # The package restarts the daemon, unless apt had it already, or a policy-rc.d forbids it.
-        if not _runs(self._wait(lambda: login.daemon_client.get("/info")), version):
+        if not _runs(self._wait_for_daemon(login), version):
             login.run(_RESTART, deadline_s=660)
 
     def _check_daemon(self, login: SshSession, version: str) -> None:
@@ -405,6 +426,10 @@ class NodeUpgrader:
         # Within a release, the managers' record of the node looks the same before and after.
         if not has_connected(info):
             raise CliError("its new daemon has not connected to the leader")
+
+    def _wait_for_node(self, member: Member, release: str) -> None:
+        awaited = f"{member.name} to be ready"
+        self._wait(lambda: self._check_node(member.id, release), awaited=awaited)
 
     def _check_node(self, id: str, release: str) -> None:
         member = self._fetch_members().get(id)

@@ -122,7 +122,12 @@ def add(
         _check_manager(client)
     with tempfile.TemporaryDirectory(prefix="shoal-") as sockets, contextlib.ExitStack() as stack:
         logins = [
-            SshSession(name=name, destination=destination, control=Path(sockets, str(number)))
+            SshSession(
+                name=name,
+                destination=destination,
+                control=Path(sockets, str(number)),
+                note=client.note,
+            )
             for number, (name, destination) in enumerate(zip(names, destinations, strict=True))
         ]
         options = NodeAddOptions(new_cluster, manager, packages, advertise, restoring)

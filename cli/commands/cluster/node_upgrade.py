@@ -109,7 +109,9 @@ def upgrade(
         def examine(name: str) -> None:
             control = Path(sockets, str(next(numbers)))
             destination = parse_ssh_url(f"ssh://{name}")
-            login = SshSession(name=name, destination=destination, control=control)
+            login = SshSession(
+                name=name, destination=destination, control=control, note=client.note
+            )
             stack.callback(login.close)
             login.open(ask_password)
             upgrader.examine(login)

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from cli.client.client import Client
 from cli.client.errors import ApiError, CliError
 from cli.machines import advertise_addr, cluster_join, debian_package, host_setup
 from cli.machines.join_blockers import (
@@ -236,10 +237,11 @@ def test_bad_arguments_start_no_ssh(words: list[str], monkeypatch: pytest.Monkey
     assert result.exit_code == 2 or isinstance(result.exception, CliError)
 
 
-class _SlowDaemon:
+class _SlowDaemon(Client):
     """A daemon whose first `late` joins get no answer from the manager."""
 
     def __init__(self, late):
+        super().__init__("unix:///none")
         self.late = late
         self.joins = 0
 

@@ -34,3 +34,10 @@ def test_one_program_serves_all_requests_across_a_restart(programs, tmp_path, mo
     login.close()
     with pytest.raises(CliError, match="the connection is closed"):
         login.daemon_client.get("/info")
+
+
+def test_the_client_of_a_machine_can_say_what_it_waits_for(tmp_path):
+    notes = []
+    login = SshSession(name="node", destination=SshUrl("node"), control=tmp_path, note=notes.append)
+    login.daemon_client.note("Waiting")
+    assert notes == ["Waiting"]

@@ -6,6 +6,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from cli.client import retry
+from cli.client.client import Client
 from cli.client.errors import CliError
 from cli.client.ssh import parse_ssh_url
 from cli.machines import local_repository, restart_hold, upgrade_plan, upgrader
@@ -15,6 +17,7 @@ from cli.machines.upgrade_plan import Member
 from common.package_versions import release_of
 from common.release_versions import FLOOR
 from common.version import VERSION
+from tests.unit.cli.fake_clock import FakeClock
 
 MANAGER = {"is_manager": True, "has_vote": True}
 EARLIER, OWN, LATER = (f"{VERSION}+2027010{day}000000.{9 - day}" for day in (1, 2, 3))
@@ -32,7 +35,9 @@ class Cluster(upgrader.NodeUpgrader):
         )
         options = upgrader.UpgradeOptions(packages, Path(), timeout_s=0, shows_key=False)
         self.said: list[str] = []
-        super().__init__(options=options, client=None, say=self.said.append)
+        self.notes: list[str] = []
+        client = Client("unix:///none", self.notes.append)
+        super().__init__(options=options, client=client, say=self.said.append)
         self.nodes = {member.id: member for member in members}
         self.dies = dies
         self.versions = versions
@@ -205,3 +210,35 @@ def test_a_second_run_does_not_pass_over_a_worker_that_has_not_returned():
     with pytest.raises(CliError, match="w1 has not returned"):
         cluster.run()
     assert cluster.installed == []
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    made = FakeClock()
+    for module in (retry, upgrader):
+        monkeypatch.setattr(module, "time", made)
+    return made
+
+
+def test_a_late_node_is_named_once_and_gets_the_whole_timeout(clock):
+    cluster = Cluster(*managers(), dies="m2")
+    cluster._options = cluster._options._replace(timeout_s=300)
+    with pytest.raises(CliError, match=r"m2 has not returned .* not ready \(waited 300 s\)"):
+        cluster.run()
+    assert (cluster.notes, clock.now_s) == (["Waiting for m2 to be ready"], 301)
+
+
+@pytest.mark.parametrize(
+    ("election_s", "notes"), [(2, []), (4, ["Waiting for a manager that has a leader"])]
+)
+def test_only_a_long_election_is_named(clock, election_s, notes):
+    def fetch_members():
+        if clock.now_s < election_s:
+            raise CliError("no leader")
+        return cluster.nodes
+
+    cluster = Cluster(*managers())
+    cluster._options = cluster._options._replace(timeout_s=300)
+    cluster._fetch_members = fetch_members
+    cluster.run()
+    assert (cluster.notes, cluster.installed) == (notes, ["m2", "m3", "m1"])
