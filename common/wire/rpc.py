@@ -313,9 +313,9 @@ class Client:
             yield answer
 
     async def close(self) -> None:
-        await self._calls.close()
-        await self._requests.close()
-        await self._downloads.close()
+        async with contextlib.AsyncExitStack() as stack:  # a cancellation must skip none of them
+            for session in (self._downloads, self._requests, self._calls):
+                stack.push_async_callback(session.close)
 
 
 def _session(tracing: aiohttp.TraceConfig | None = None, **pooling: Any) -> aiohttp.ClientSession:
