@@ -355,6 +355,8 @@ def _path(kind: type, value: object) -> object:
 # Directory under the state directory with the cluster's backups; kept when the node leaves the
 # cluster
 BACKUPS_DIRECTORY = "backups"
+# File in the state directory with the joins that may have to be withdrawn
+JOIN_ATTEMPTS_FILE = "join-attempts.json"
 SWARM_DIRECTORY = (
     "swarm"  # directory under the state directory with the files of the cluster membership
 )

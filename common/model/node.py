@@ -188,6 +188,8 @@ class Node(Object, frozen=True, kw_only=True):
     # Digest of the certificate before the newest one. Until the node uses the newest one, it can
     # renew this one again, even if it has expired.
     certificate_before: str = ""
+    # Until the node first connects: digest of the secret with which its join can be withdrawn
+    join_digest: str = ""
     boot_id: str = ""  # boot id that the node reported with its last session
     # HOST:PORT of the cluster listener that the node reported with its last session
     listener: str = ""

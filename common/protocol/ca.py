@@ -9,6 +9,7 @@ forward the requests to the leader. But they answer /ca/root themselves, and ref
     POST /ca/renew    RenewCertRequest -> IssuedCertificate any node of the cluster
     POST /ca/confirm  (empty)                               a node that uses its new certificate
     POST /ca/abandon  (empty)                               a node that could not complete its join
+    POST /ca/withdraw WithdrawJoin                          the same, without its certificate (*)
     POST /raft/join   RaftJoin         -> RaftJoined        a manager joins Raft, or has moved
     POST /raft/leave  (empty)                               a manager leaves the cluster
     POST /node/leave  LeaveRequest                          a node leaves the cluster, or shuts down
@@ -29,6 +30,13 @@ class IssueCertRequest(msgspec.Struct, frozen=True, kw_only=True):
     token: str
     request: str  # certificate request (PEM); only the key in it is used
     availability: Availability = Availability.ACTIVE
+    secret: str = ""  # for `WithdrawJoin`; "": the machine has a release before 0.8.0
+
+
+class WithdrawJoin(msgspec.Struct, frozen=True, kw_only=True):
+    """Says that a machine does not use the answer to its `IssueCertRequest` with this secret."""
+
+    secret: str
 
 
 class RenewCertRequest(msgspec.Struct, frozen=True, kw_only=True):

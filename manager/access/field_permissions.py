@@ -207,7 +207,8 @@ VISIBLE: dict[type[Struct], FieldPermissions] = {kind: WRITTEN[kind] for kind in
     Stack: FieldPermissions(f"{_OBJECT} spec", "source inputs file_origins expiry leftover"),
     node.Node: FieldPermissions(
         f"{_OBJECT} spec description status role manager_status index boot_id spec_version",
-        "certificate_issued_at certificate_digest certificate_before listener volumes checks",
+        "certificate_issued_at certificate_digest certificate_before join_digest listener volumes"
+        " checks",
     ),
     node.NodeSpec: FieldPermissions("name labels role availability"),
     node.NodeDescription: FieldPermissions(

@@ -5,6 +5,7 @@ for other nodes, because it also has to write to the store.
 """
 
 import datetime as dt
+import hashlib
 import logging
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -21,6 +22,7 @@ from common.protocol.ca import IssueCertRequest, IssuedCertificate, RenewCertReq
 from common.to_process import run_in_process
 from manager.ca import certificates, external, join_tokens, revocation
 from manager.ca.external import Post, raise_unavailable
+from manager.store.node_version_checks import cluster_supports
 from manager.store.store import Store, Tx, View
 
 log = logging.getLogger(__name__)
@@ -128,7 +130,8 @@ class CertificateAuthority:
             _role(now, asked.token)
             if now.root_ca.certificate != cluster.root_ca.certificate:
                 raise Unavailable("the root certificate was replaced meanwhile; try again")
-            tx.put(node)
+            can_withdraw = asked.secret and cluster_supports(tx, "join_withdrawal")
+            tx.put(replace(node, join_digest=_digest(asked.secret)) if can_withdraw else node)
 
         await self._store.update(admit)
         log.info("node admitted", extra={"admitted": node.id, "role": role.value})
@@ -202,14 +205,27 @@ class CertificateAuthority:
         A node that has had a session, and so has reported its hostname, is kept. So is a member of
         Raft. If many certificates are revoked already, the node stays in `node ls`, too.
         """
+        await self._remove_unconnected(identity.node_id)
+
+    async def withdraw_join(self, secret: str) -> None:
+        """Do the same as `abort_join` for the node that was admitted with `secret`, if any."""
+        digest = _digest(secret)
+        for node_id in [
+            one.id for one in self._store.view().all(Node) if one.join_digest == digest
+        ]:
+            await self._remove_unconnected(node_id)
+
+    async def _remove_unconnected(self, node_id: str) -> None:
         now = self._clock.now()
 
         def forget(tx: Tx) -> None:
-            node = tx.get(Node, identity.node_id)
+            node = tx.get(Node, node_id)
             if node is None or node.description.hostname or node.manager_status is not None:
                 return
             cluster = _cluster(tx)
-            if node.status.state is NodeState.UNKNOWN and len(cluster.removed_nodes) < REVOKED_MAX:
+            # The node may be down by now, if its machine took long to restart.
+            has_connected = node.status.addr or node.status.state is NodeState.READY
+            if not has_connected and len(cluster.removed_nodes) < REVOKED_MAX:
                 tx.put(revocation.revoke_removed_node(cluster, node.id, now))
                 tx.delete(Node, node.id)
 
@@ -257,6 +273,10 @@ async def sign_node_certificate(
         certificate=certificate.decode(),
         roots=ca.trust_bundle,
     )
+
+
+def _digest(secret: str) -> str:
+    return hashlib.sha256(secret.encode()).hexdigest()
 
 
 def _cluster(view: View) -> Cluster:

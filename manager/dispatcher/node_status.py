@@ -69,6 +69,7 @@ def set_ready(tx: Tx, node_id: str, hello: Hello) -> None:
             node,
             status=status,
             description=described,
+            join_digest="",
             boot_id=hello.boot_id,
             listener=hello.listener,
             checks=_initial_checks(tx, node) if hello.checks_paths else None,

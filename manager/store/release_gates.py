@@ -80,6 +80,7 @@ GATES: dict[str, Gate] = {
         "overlay checks of new nodes",
         fields={"Node": ("checks.is_unreached", "checks.connects_from")},
     ),
+    "join_withdrawal": Gate("0.8.0", "withdrawn joins", fields={"Node": ("join_digest",)}),
 }
 
 # The store looks for new fields only in these kinds, so that other writes stay cheap.

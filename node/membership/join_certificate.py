@@ -5,25 +5,33 @@ certificate that a manager sends. Then the machine sends the token's secret over
 own certificate must be signed with this root, so nobody else can read the secret.
 """
 
+from msgspec.structs import replace
+
 from common.crypto import tls
 from common.errors import Forbidden, ShoalError, Unavailable
 from common.protocol.ca import IssueCertRequest, IssuedCertificate
 from common.wire import rpc
 from manager.ca import join_tokens
+from node.membership.join_attempts import JoinAttempt, JoinAttempts
 
 
 async def request_certificate(
-    remotes: list[str], token: join_tokens.JoinToken, body: IssueCertRequest
-) -> tuple[str, bytes, IssuedCertificate]:
+    remotes: list[str], token: join_tokens.JoinToken, body: IssueCertRequest, attempts: JoinAttempts
+) -> tuple[JoinAttempt, IssuedCertificate]:
     """Get a certificate from the first manager that answers.
 
-    Return (the manager's address, root certificate, new certificate).
+    Each request is recorded in `attempts`. Return the one that was answered, and its answer.
     """
     trouble: ShoalError = Unavailable("no manager answered")
     for remote in remotes:
         try:
             root = await _download_root(remote, token)
-            return remote, root, await _issue(remote, root, body)
+            attempt = await attempts.begin(remote, root)
+            try:
+                return attempt, await _issue(remote, root, replace(body, secret=attempt.secret))
+            except Forbidden:  # a wrong token adds no node
+                await attempts.forget(attempt)
+                raise
         except Unavailable as error:
             trouble = error
     raise trouble

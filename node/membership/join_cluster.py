@@ -1,7 +1,8 @@
 """Carries out `swarm join`.
 
 If it fails before the node is in the cluster, the node deletes its new files. It also asks the
-managers to forget the node.
+managers to forget the node. If the daemon is killed, the next one completes the join if its state
+was saved, and otherwise withdraws it (`join_attempts.py`).
 """
 
 import asyncio
@@ -60,20 +61,21 @@ async def join_cluster(swarm: Swarm, asked: JoinRequest) -> list[str]:
             availability=parse_availability(asked.availability),
         )
         with swarm.mark_joining():
-            remote, root, issued = await request_certificate(remotes, token, body)
+            attempt, issued = await request_certificate(remotes, token, body, swarm.join_attempts)
             state = NodeIdentity(
                 node_id=issued.node_id,
                 cluster_id=issued.cluster_id,
-                managers=(ManagerAddress(node_id="", address=remote),),
+                managers=(ManagerAddress(node_id="", address=attempt.manager),),
                 **own._asdict(),
             )
             credentials = Credentials(
-                root=issued.roots.encode() or root,
+                root=(issued.roots or attempt.root).encode(),
                 certificate=issued.certificate.encode(),
                 key=key,
             )
             member = await _complete_join(swarm, state, credentials)
-        return await overlay_check.fetch_warnings(member.trust.client, remote)
+            await swarm.join_attempts.forget(attempt)
+        return await overlay_check.fetch_warnings(member.trust.client, attempt.manager)
 
 
 async def _complete_join(

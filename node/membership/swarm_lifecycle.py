@@ -27,6 +27,7 @@ from common.asyncio_tasks import (
     run_in_thread_shielded,
 )
 from common.backoff import Backoff
+from common.config import JOIN_ATTEMPTS_FILE
 from common.crypto.tls import CertificateExpired, Credentials
 from common.errors import (
     DISK_ERRORS,
@@ -55,6 +56,7 @@ from node.membership.credentials.identity import (
     StateFileUnusable,
 )
 from node.membership.identity_recovery import rebuild_identity
+from node.membership.join_attempts import JoinAttempts
 from node.membership.local_state import (
     Active,
     AwaitingUnlock,
@@ -92,6 +94,14 @@ class Swarm(LocalNodeState):
         self._busy = asyncio.Lock()
         self._retrying: asyncio.Task[None] | None = None
         self._starting = asyncio.Lock()
+        self.join_attempts = JoinAttempts(
+            deps.config.state_dir / JOIN_ATTEMPTS_FILE, self._may_withdraw_joins
+        )
+
+    def _may_withdraw_joins(self) -> bool:
+        """Whether this node needs no entry, or has one that the leader keeps: it has connected."""
+        member = self.member
+        return member.welcomed.is_set() if member else isinstance(self.phase, Inactive)
 
     @property
     def unlock_key(self) -> str:
@@ -109,6 +119,8 @@ class Swarm(LocalNodeState):
         if error := await self._start_once(unlock_key):
             loop = asyncio.get_running_loop()
             self._retrying = loop.create_task(self._start_again(error), name="start again")
+        await self.join_attempts.load()
+        self.join_attempts.withdraw_soon()
 
     async def _start_once(self, unlock_key: str, *, trust_clock: bool = False) -> ShoalError | None:
         """Try to continue the membership. Return the error if another attempt may do better.
@@ -257,6 +269,7 @@ class Swarm(LocalNodeState):
         The node stays in the cluster.
         """
         await self._stop_retrying()
+        await self.join_attempts.stop()
         member, running = self.member, self._running
         self._running = None
         if member is not None and running is not None and not running.done():
@@ -297,6 +310,7 @@ class Swarm(LocalNodeState):
                     self.phase = Inactive()
                 elif self.member.welcomed.is_set():
                     self.phase = Active(self.member)
+            self.join_attempts.withdraw_soon()
 
     async def wait_leader(self, member: ClusterMembership) -> None:
         """Wait until the cluster of `member` has a leader. Raises Unavailable."""
@@ -340,6 +354,7 @@ class Swarm(LocalNodeState):
         await self.close()
         self.phase = Inactive()
         await run_in_thread_shielded(self.deps.files.wipe)
+        self.join_attempts.withdraw_soon()
 
     @contextlib.asynccontextmanager
     async def command_lock(self, *, member: bool = False) -> AsyncIterator[None]:

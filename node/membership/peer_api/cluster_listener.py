@@ -26,6 +26,7 @@ from common.protocol.ca import (
     LeaveRequest,
     RaftJoin,
     RenewCertRequest,
+    WithdrawJoin,
 )
 from common.protocol.layer_peers import OFFER_PATH, ImageOfferRequest
 from common.protocol.manager_addresses import ManagerListNotice, ManagerListReply
@@ -59,8 +60,8 @@ LeaderAction = Callable[[Manager, Identity, T], Awaitable[object]]
 
 # Highest size of a request's body, in bytes. Only requests that managers forward may be larger.
 BODY_LIMIT = 64 * 1024
-# Only the leader knows for sure that a join token is wrong. This many requests with such a token
-# can wait for its answer at the same time.
+# Only the leader knows for sure that a join token is wrong. This many requests with such a token,
+# or that withdraw a join, can wait for its answer at the same time.
 DOUBTFUL_JOINS_MAX = 16
 CLOSE_S = 1.0  # when the listener closes, how long it waits for open requests
 SESSION_LIMIT = 16 * 1024 * 1024  # the longest message of an agent, in bytes
@@ -108,7 +109,7 @@ class ClusterListener:
         self._guard = guard
         self._client = client
         self._services = services
-        self._doubtful_joins = 0  # number of open requests with a token that seems to be wrong
+        self._doubtful_joins = 0  # number of open requests that count for `DOUBTFUL_JOINS_MAX`
         self._closing: asyncio.Task[None] | None = None
         self._streams: dict[asyncio.Transport, asyncio.Event] = {}
         app = web.Application(middlewares=[self._receive], client_max_size=BODY_LIMIT)
@@ -186,6 +187,7 @@ class ClusterListener:
             ),
             Route("POST", "/ca/confirm", AllowedCallers.NODE, ServedBy.LEADER, self._confirm),
             Route("POST", "/ca/abandon", AllowedCallers.NODE, ServedBy.LEADER, abandon),
+            Route("POST", "/ca/withdraw", AllowedCallers.ANYBODY, ServedBy.LEADER, self._withdraw),
             Route("POST", "/raft/leave", AllowedCallers.NODE, ServedBy.LEADER, demote),
             Route("POST", "/node/leave", AllowedCallers.NODE, ServedBy.LEADER, leave),
             Route("POST", "/node/pause", AllowedCallers.NODE, ServedBy.LEADER, pause),
@@ -301,11 +303,24 @@ class ClusterListener:
         if self._guard.running_manager().authority.is_valid_join_token(token):
             mark_authenticated(request)
             return await self._at_leader(IssueCertRequest, do, request, caller)
+        with self._counted_as_doubtful():
+            return await self._at_leader(IssueCertRequest, do, request, caller)
+
+    async def _withdraw(self, request: web.Request, caller: Identity) -> web.StreamResponse:
+        async def do(manager: Manager, _: Identity, asked: WithdrawJoin) -> None:
+            await manager.authority.withdraw_join(asked.secret)
+
+        await _body(request, WithdrawJoin)  # a slow sender must not hold one of the few places
+        with self._counted_as_doubtful():
+            return await self._at_leader(WithdrawJoin, do, request, caller)
+
+    @contextlib.contextmanager
+    def _counted_as_doubtful(self) -> Iterator[None]:
         if self._doubtful_joins >= DOUBTFUL_JOINS_MAX:
             raise Unavailable("too many machines ask to join with an unknown token; try again")
         self._doubtful_joins += 1
         try:
-            return await self._at_leader(IssueCertRequest, do, request, caller)
+            yield
         finally:
             self._doubtful_joins -= 1
 

@@ -37,6 +37,7 @@ AT_MANAGERS = {
     "POST /ca/renew": NODES | OUTDATED,
     "POST /ca/confirm": NODES,
     "POST /ca/abandon": NODES,
+    "POST /ca/withdraw": ANYBODY,
     "POST /raft/leave": NODES,
     "POST /node/leave": NODES,
     "POST /node/pause": NODES,

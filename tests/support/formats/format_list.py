@@ -22,6 +22,7 @@ from common.protocol.ca import (
     RaftJoined,
     ReadIndex,
     RenewCertRequest,
+    WithdrawJoin,
 )
 from common.protocol.dispatcher import EncodedAssign, FromAgent, ToAgent
 from common.protocol.endpoint_table import NetworkChange
@@ -36,6 +37,7 @@ from manager.raft.snapshot_file import _Description
 from manager.raft.wal import RecordKind, SegmentHeader
 from manager.store.tables import KINDS
 from node.membership.credentials.identity import NodeIdentity
+from node.membership.join_attempts import SavedAttempts
 from tests.support.formats import format_examples as examples
 from tests.support.formats.format_shapes import Example, Formats, Keywords, Settings, describe
 from tests.support.paths import DATA
@@ -157,6 +159,7 @@ FORMATS: Formats = {
     "certificate request": IssueCertRequest,
     "certificate renewal": RenewCertRequest,
     "certificate answer": IssuedCertificate,
+    "withdrawal of a join": WithdrawJoin,
     "manager join request": RaftJoin,
     "manager join answer": RaftJoined,
     "leave notice": LeaveRequest,
@@ -176,6 +179,7 @@ FORMATS: Formats = {
     "usage-history": SavedUsage,
     "disk-holds.json": dict[str, Hold],
     "swarm/state.json": NodeIdentity,
+    "join-attempts.json": SavedAttempts,
     "agent journal": Example(examples.agent_journal),
     "containers/ID/container.json": ContainerRecord,
     "containers/ID/state.json": ContainerState,

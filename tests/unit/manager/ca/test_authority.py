@@ -25,6 +25,7 @@ from common.protocol.dispatcher import Hello
 from manager.ca import join_tokens
 from manager.ca.authority import CertificateAuthority
 from manager.dispatcher.node_status import set_ready
+from manager.store.new_fields import NEWEST
 from manager.store.store import Store, Tx
 from tests.support.inline import run_inline
 from tests.unit.manager.ca.sample_root import KEY, NOW, REQUEST, ROOT
@@ -200,6 +201,20 @@ async def test_abandon_removes_only_nodes_that_never_connected() -> None:
     for node in (came, manager, never):
         await ca.abort_join(Identity(node.id, "worker", CLUSTER.id))
     assert {node.id for node in store.view().find(Node)} == {came.id, manager.id}
+
+
+async def test_only_its_own_secret_withdraws_a_join() -> None:
+    ca, store = await authority(cluster=replace(CLUSTER, release=NEWEST))
+    asked = IssueCertRequest(token=CLUSTER.root_ca.join_token_worker, request=REQUEST.decode())
+    older = await ca.issue(asked)
+    issued = await ca.issue(replace(asked, secret="right"))
+    for wrong in ("", "wrong", *(node.join_digest for node in store.view().find(Node))):
+        await ca.withdraw_join(wrong)
+    assert len(store.view().find(Node)) == 2
+    await ca.withdraw_join("right")
+    assert [node.id for node in store.view().find(Node)] == [older.node_id]
+    with pytest.raises(Forbidden, match="was removed"):
+        ca.check_not_removed(Identity(issued.node_id, "worker", CLUSTER.id))
 
 
 async def test_there_is_no_root_ca_before_a_manager_has_the_state() -> None:
