@@ -16,6 +16,7 @@ from common.model.extension_labels import LOSS_GRACE
 from common.model.node import Availability
 from common.model.task import Task, TaskState
 from common.reason_codes import NO_CAUSE, Cause, Reason
+from manager.orchestrator import group_turns
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
@@ -61,6 +62,10 @@ class StopGuard:
         for successor in slot.active:
             if is_on_down_node(context, successor):
                 return down_node_cause(context, successor)
+        for member in filter(is_restarting, slot.active):
+            # The majority may return by itself. Otherwise, all members would get an untried spec.
+            if group_turns.is_urgent(context, self._task_plan, slot):
+                return _restart_cause(context, self._task_plan, member)
         silent = [id for id in context.silent_nodes() if _is_involved(context, slot, id)]
         if not (silent or self._is_rolling) or self._has_other_replica(slot):
             return NO_CAUSE

@@ -368,3 +368,21 @@ async def test_the_port_of_a_replica_that_was_left_out_is_not_judged(mode):
         await asyncio.sleep(15)
         await release(2)
         assert all_images(cluster) == ["web:2"] * 2
+
+
+async def test_a_power_cut_does_not_give_a_broken_release_to_a_whole_group():
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("web:1", Program(boot_s=8))
+        cluster.registry.push("web:2", Program(boot_s=1000))
+        check = "--health-cmd true --health-interval 2s --health-start-period 60s"
+        await cluster.shoal(f"{CREATE} --replicas 3 --label shoal.replicated=web {check} web:1")
+        await cluster.shoal("service update --detach --image web:2 web")
+        await cluster.until(lambda: "web:2" in images(cluster))
+        await asyncio.sleep(2)
+        cluster["m1"].power_off()
+        await cluster["m1"].start()
+        await asyncio.sleep(25)
+        assert sorted(images(cluster)) == ["web:1", "web:1", "web:2"]
+        cluster.registry.push("web:3", Program())
+        await cluster.shoal("service update --image web:3 web")
+        assert images(cluster) == ["web:3"] * 3
