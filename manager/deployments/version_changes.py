@@ -27,6 +27,7 @@ from common.volumes.major_versions import MajorVersion
 from manager.deployments import contents, history
 from manager.deployments.data_losses import holds_data
 from manager.deployments.data_mounts import DataMount, locate_database
+from manager.orchestrator.node_waits import is_restarting
 from manager.queries import ephemeral_data
 from manager.queries.stacks import stack_objects
 from manager.specs import local_volumes
@@ -247,7 +248,8 @@ class _Comparison:
         # Without a health check, a server also counts as running while it refuses its files.
         failed = {_image(task) for task in tasks if task.status.state is TaskState.FAILED}
         for task in tasks:
-            if not task.status.is_up or _image(task) in failed:
+            has_run = task.status.is_up or is_restarting(task)  # as after a reboot
+            if not has_run or _image(task) in failed:
                 continue
             server = self._server(replace(service.spec, task_template=task.spec))
             if server is None:

@@ -6,6 +6,7 @@ from common.model.node import Node, NodeState
 from common.model.service import Service, ServiceSpec
 from common.model.sidecars import is_on_host, owner_key
 from common.model.task import Task, TaskState
+from common.reason_codes import Reason
 from manager.store.view import View
 
 _ALIASES_MAX = 200
@@ -68,6 +69,8 @@ def network_task(view: View, owner: Service | None) -> Task | None:
     def rank(task: Task) -> tuple[object, ...]:
         node = view.get(Node, task.node_id)
         is_there = node is not None and node.status.state is not NodeState.DOWN
-        return is_there, has_failed and task.status.is_up, task.created_at, task.id
+        # After a reboot, the task that has worked may need its sidecars to get up again.
+        has_worked = task.status.is_up or task.status.reason is Reason.RESTARTING
+        return is_there, has_failed and has_worked, task.created_at, task.id
 
     return max(filter(offers_network, view.find(Task, service_id=owner.id)), key=rank, default=None)
