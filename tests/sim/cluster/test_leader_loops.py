@@ -12,6 +12,7 @@ from common.model.node import Availability
 from common.model.task import Task, TaskState, VolumeAttachment
 from common.model.volume import PublishState, PublishStatus, VolumeRecord
 from common.release_versions import FLOOR
+from manager import components
 from manager.backups.recovery.loop_gate import RecoveryGate
 from manager.components import ManagerComponents
 from manager.store.new_fields import NEWEST
@@ -21,6 +22,20 @@ from tests.support.cluster.registry import Program
 from tests.support.waiting import DeadlineExceeded
 
 CASES = {}
+WORKERS = {
+    "AbandonedCopies",
+    "BackupRunner",
+    "FrontChecks",
+    "Issuer",
+    "PortChecks",
+    "PreBackupHooks",
+    "Provisioner",
+    "RouteChecks",
+    "ShortageRecorder",
+    "StackExpirer",
+    "VolumeMoves",
+    "VolumeSizeRecorder",
+}
 WITH_VOLUME = "services: {web: {image: 'web:1', volumes: ['data:/data']}}\nvolumes: {data: {}}"
 
 
@@ -213,3 +228,23 @@ async def test_the_case_fails_without_its_loop(name, monkeypatch):
     with pytest.raises(DeadlineExceeded):
         async with simulated_cluster() as cluster:
             await CASES[name](cluster)
+
+
+async def test_the_leader_starts_each_worker_beside_its_loops(monkeypatch):
+    """These do I/O, which their own tests replace."""
+    started = set()
+
+    def record_start(kind):
+        def run(self):
+            started.add(kind)
+            return original(self)
+
+        original = kind.run
+        monkeypatch.setattr(kind, "run", run)
+
+    for name in WORKERS:
+        record_start(getattr(components, name))
+    async with simulated_cluster() as cluster:
+        kinds = set(map(type, cluster.manager.leader_components.others))
+        assert {kind.__name__ for kind in kinds} == WORKERS
+        assert started == kinds
