@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from worker.agent import executor as module
+from worker.agent.task_states import ObservedContainer
 
 
 @pytest.mark.parametrize(("reported_s", "state"), [(0.5, "exited"), (3600, "running")])
@@ -25,7 +26,9 @@ async def test_an_ended_task_does_not_pass_for_one_with_hidden_ports(
     executor = module.EngineExecutor(engine, None, None, None, None, peers=None, sockets=None)
     monkeypatch.setattr(executor, "_find", lambda _: container)
     monkeypatch.setattr(executor, "_has_kernel_sockets", lambda _: True)
-    monkeypatch.setattr(module, "_seen", lambda found: found.state)
+    monkeypatch.setattr(
+        module, "_seen", lambda found: ObservedContainer(id="c1", state=found.state)
+    )
     monkeypatch.setattr(module, "read_listeners", AsyncMock(side_effect=FileNotFoundError))
     assert await executor.listeners("t1") is None
-    assert executor.container_state("t1") == state
+    assert executor.container_state("t1").state == state
