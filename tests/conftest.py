@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from common.host.memory_tuning import YOUNG_MAX, freeze_gc
+from tests.support.ci_sample import mark_rest_of_matrices
 from tests.support.file_times import TimeRecorder
 from tests.support.missing_programs import fail_if_program_is_missing
 from tests.support.missing_rights import require_containers
@@ -40,6 +41,11 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         gc.enable()
+
+
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects by markers
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    mark_rest_of_matrices(items)
 
 
 def pytest_collection_finish() -> None:

@@ -14,6 +14,7 @@ SEEDS = chaos_seeds("CLUSTER_SEEDS", 2)
 STEPS = 60
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_the_cluster_reaches_the_wanted_state_after_random_failures(
     seed: int, monkeypatch: pytest.MonkeyPatch

@@ -232,6 +232,7 @@ async def test_a_program_that_is_always_busy_is_awaited_in_full_only_once(site):
     assert (second.verdict, took_s(second) < 25) == ("ready", True)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(("boots_s", "ends_s"), [(0, 8), (7, 7), (4, 9), (30, 30)])
 async def test_a_program_may_end_with_0_again_and_again(site, boots_s, ends_s):
     for version in (1, 2):

@@ -20,6 +20,7 @@ SEEDS = chaos_seeds("CLUSTER_SEEDS", 2)
 STEPS = 60
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_volumes_keep_their_data(seed: int, monkeypatch: Patch) -> None:
     """With odd seeds, all services count as large ones, whose tasks are checked in parts."""

@@ -170,6 +170,7 @@ CASES = {
 }
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("name", CASES)
 def test_a_sequence_that_has_failed_keeps_the_rules(name):
     result = run(CASES[name].split("; "))

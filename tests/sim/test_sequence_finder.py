@@ -14,6 +14,7 @@ async def findings_of(steps):
     return list(findings(direct, await play(steps, with_detours=True)))
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("seed", range(len(DETOURS)), ids=DETOURS)
 async def test_detours_change_nothing(seed):
     assert await findings_of(draw_steps(seed)) == []

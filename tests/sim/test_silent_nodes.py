@@ -102,6 +102,7 @@ async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
         yield world
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("seed", range(3))
 async def test_faults_of_up_to_ten_seconds_cost_nothing(
     monkeypatch: pytest.MonkeyPatch, seed: int

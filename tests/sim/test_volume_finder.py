@@ -312,6 +312,7 @@ CASES = {
 }
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("case", split_cases(CASES, in_ci=list(CASES)[::4]))
 def test_a_known_case_keeps_the_promise(case: str) -> None:
     outcome = run(CASES[case].split("; "))

@@ -169,6 +169,7 @@ async def run(directory: Path, seed: int) -> Chaos:
     return chaos
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("seed", range(SEEDS))
 async def test_tasks_reach_their_right_state_after_random_failures(
     tmp_path: Path, seed: int

@@ -459,6 +459,7 @@ async def test_the_options_of_a_log_request_reach_the_engine(world: AgentsWorld)
         assert [line async for line in world.dispatcher.logs(task_id=id)] == []
 
 
+@pytest.mark.release_check
 async def test_an_agent_returns_after_a_day_of_connections_that_timed_out(
     world: AgentsWorld,
 ) -> None:

@@ -95,6 +95,7 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
     return made
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("seed", range(4))
 async def test_one_fit_node_keeps_the_image_after_any_faults(world: World, seed: int) -> None:
     world.rng.seed(seed)

@@ -19,6 +19,7 @@ ONLY = os.environ.get("SEED")
 STORE_SEEDS = (3, 4, next(seed for seed in range(99) if Profile.of(seed).files))
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("part", [0] if ONLY else range(GROUPS))
 def test_raft_loses_no_write_under_random_failures(part: int) -> None:
     seeds = [int(ONLY)] if ONLY else range(part, SEEDS, GROUPS)
@@ -32,6 +33,7 @@ def test_raft_loses_no_write_under_random_failures(part: int) -> None:
     assert terms > 2 * len(seeds)
 
 
+@pytest.mark.release_check
 def test_a_seed_gives_the_same_run_with_another_hash_seed() -> None:
     digests = {_digest_in_new_process(hash_seed) for hash_seed in ("1", "2")}
     assert len(digests) == 1

@@ -87,6 +87,7 @@ CASES = [
 ]
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(("defect", "run", "rule"), CASES)
 def test_the_simulation_finds_an_added_defect(
     defect: Defect, run: Run, rule: str, monkeypatch: Patch

@@ -107,6 +107,7 @@ def _has_applied(world: World, name: str, index: int) -> bool:
     return world.processes[name].has_applied(index)()
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("victim", VICTIMS)
 def test_no_write_is_lost_if_the_power_fails_at_any_disk_step(victim: str) -> None:
     steps = in_new_loop(lambda: _play(victim, 0))

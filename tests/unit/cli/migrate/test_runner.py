@@ -59,6 +59,7 @@ def check_end(machines: Machines, verb: str, given: tuple[Json, ...]) -> None:
     assert now == {spec["Name"]: spec for spec in given}
 
 
+@pytest.mark.long_matrix
 @pytest.mark.sweep
 @pytest.mark.parametrize("then", ["move", "back"])
 @pytest.mark.parametrize("killed", ["move", "back"])

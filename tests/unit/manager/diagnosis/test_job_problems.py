@@ -80,6 +80,7 @@ SITUATIONS = {
 }
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("name", SITUATIONS)
 async def test_each_way_out_ends_the_problem_of_a_job(cluster, name):
     steps, text, severity, count = SITUATIONS[name]

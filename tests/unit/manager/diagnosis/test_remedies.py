@@ -370,6 +370,7 @@ def have_booted(cluster):
     )
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("name", SITUATIONS)
 async def test_each_way_out_ends_the_problem(cluster, name):
     steps, words, count = SITUATIONS[name]

@@ -46,6 +46,7 @@ def scaled(text):
     return compose(text, scale=2)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("text", "lost", "reason"),
     [

@@ -267,6 +267,7 @@ async def test_one_changed_byte_never_shortens_the_log(
     assert refused > 4500
 
 
+@pytest.mark.long_matrix
 @pytest.mark.sweep
 async def test_a_byte_that_became_zero_never_shortens_the_log(
     tmp_path: Path, small_log_state: PersistedState
@@ -281,6 +282,7 @@ async def test_a_byte_that_became_zero_never_shortens_the_log(
         path.write_bytes(content)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.sweep
 @pytest.mark.usefixtures("small_log_state")
 async def test_a_shortened_file_is_refused(tmp_path: Path) -> None:

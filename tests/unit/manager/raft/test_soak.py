@@ -19,6 +19,7 @@ STEP = 1_200
 STEPS = 3
 
 
+@pytest.mark.long_matrix
 @pytest.mark.sweep
 @pytest.mark.parametrize("members", [1, 3])
 async def test_many_updates_do_not_make_log_files_or_store_grow(

@@ -11,6 +11,7 @@ SHOP, PREVIEW = (f"{stack}_db-var-lib-postgresql-data" for stack in ("shop", "pr
 RANDOM = "5e" * 32
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("random_name", ["", RANDOM])
 @pytest.mark.parametrize(
     "before", ["", "service scale pr_db=0", "service rm pr_db", "volume move {} {}"]

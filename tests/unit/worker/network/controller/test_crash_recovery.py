@@ -108,6 +108,7 @@ async def restart_in_cluster(daemon: NetworkController) -> None:
     await daemon.close()
 
 
+@pytest.mark.long_matrix
 @pytest.mark.sweep
 @pytest.mark.usefixtures("sockets")
 @pytest.mark.parametrize("scenario", [use_local_networks, use_cluster_networks, restart_in_cluster])
