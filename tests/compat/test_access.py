@@ -11,6 +11,7 @@ from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
 from tests.compat.certificate_holder import SHOAL, Holder, root
+from tests.support.ci_sample import first_in_ci
 from tests.support.paths import TRAEFIK
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
@@ -38,6 +39,16 @@ import docker, sys
 client = docker.from_env(version="auto")
 client.api.headers.update({"X-Shoal-Caller": text for text in sys.argv[1:]})
 print(*sorted(one.name for one in client.services.list()))
+"""
+# Asks for a page through the tunnel that its arguments open.
+THROUGH_TUNNEL = """
+"$@" >tunnel.log 2>&1 &
+trap 'kill $!' EXIT
+until grep -qs ^Forwarding tunnel.log; do
+    kill -0 $! || { cat tunnel.log; exit 1; }
+    sleep 0.2
+done
+busybox wget -qO- "http://$(grep ^Forwarding tunnel.log | cut -d' ' -f2)/"
 """
 
 
@@ -75,6 +86,7 @@ def test_the_command_writes_a_private_key_and_says_how_to_use_it(ci: Holder) -> 
     ]
 
 
+@pytest.mark.parametrize("program", first_in_ci("debian", "newest"), indirect=True)
 def test_docker_deploys_its_stack_and_nothing_else(ci: Holder, program: str) -> None:
     deploy = program, "stack", "deploy", "--resolve-image=never", "-c", "compose.yaml"
     ci.does(*deploy, "shop")
@@ -109,6 +121,11 @@ def test_the_sdk_and_shoals_own_commands_work(ci: Holder) -> None:
         ["node", "ls"],
     ):
         assert "rival" not in ci.does(*SHOAL, *words)
+
+
+def test_a_port_is_forwarded_through_another_node(ci: Holder) -> None:
+    forward = *SHOAL, "stack", "port-forward", "shop", "web", "0:80"
+    assert "version 1" in ci.does("sh", "-c", THROUGH_TUNNEL, "sh", *forward, at=ci.lab.machines[0])
 
 
 def test_a_stack_is_built_without_the_caches_and_images_of_others(ci: Holder) -> None:

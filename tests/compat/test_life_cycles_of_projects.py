@@ -17,6 +17,7 @@ ENTRIES = [json.loads(line) for line in (RECORDED / "life-cycles.jsonl").read_te
 
 @pytest.mark.timeout(900)  # a step that never ends is reported after some minutes
 @pytest.mark.usefixtures("lab_allowed")
+@pytest.mark.release_check
 def test_the_same_data_answers_as_with_compose() -> None:
     batch = [msgspec.convert(entry["case"], Case) for entry in ENTRIES]
     results = batches.observe(batch, is_oracle=False)

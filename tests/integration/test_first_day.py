@@ -36,6 +36,7 @@ CMD ["httpd", "-f", "-p", "8000", "-h", "/site"]
 """
 
 
+@pytest.mark.release_check
 def test_six_steps_lead_from_a_compose_file_to_https(cluster, tmp_path):
     guide = GUIDE.replace("203.0.113.", "192.168.231.").replace("app.example.com", HOST)
     lines = [shlex.split(line) for line in re.findall(r"^    \$ (.+)", guide, re.MULTILINE)]

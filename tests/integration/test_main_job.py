@@ -186,7 +186,10 @@ def traefik(host: Machine, directory: Path) -> list[str]:
         (haproxy, 1),
         pytest.param(
             *(traefik, 2),
-            marks=pytest.mark.skipif(TRAEFIK is None, reason="traefik is not installed"),
+            marks=[
+                pytest.mark.release_check,  # CI has Traefik in access/test_api_socket.py
+                pytest.mark.skipif(TRAEFIK is None, reason="traefik is not installed"),
+            ],
         ),
     ],
 )

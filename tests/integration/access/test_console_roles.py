@@ -20,6 +20,7 @@ expect = playwright.expect
 
 pytestmark = [
     pytest.mark.root,
+    pytest.mark.release_check,
     pytest.mark.timeout(400),
     needs_chromium,
     pytest.mark.skipif(

@@ -138,6 +138,7 @@ def lines(text: str) -> list[str]:
     return sorted({line.strip() for line in text.splitlines() if not PROGRESS.search(line)})
 
 
+@pytest.mark.release_check
 def test_the_role_deploy_works_in_its_stack_as_an_admin_does(cluster: Cluster, tmp_path: Path):
     cluster.up(1)
     machine = cluster.machines[0]

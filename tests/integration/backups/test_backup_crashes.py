@@ -19,6 +19,7 @@ from tests.support.backups.backup_servers import s3_server
 pytestmark = [pytest.mark.root, pytest.mark.timeout(240)]
 
 
+@pytest.mark.release_check
 def test_a_dead_daemon_leaves_nothing_and_shows_no_credential(
     cluster: Cluster, tmp_path: Path
 ) -> None:

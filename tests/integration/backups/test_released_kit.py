@@ -24,7 +24,7 @@ CASES = [(path, flags) for path in KITS for flags in [(), ("--drill",)]]
 
 @pytest.mark.parametrize(
     "case",
-    split_cases(CASES, in_ci=[CASES[0], CASES[-1]]),
+    split_cases(CASES, in_ci=[CASES[1]]),  # a drill with the oldest kit
     ids=lambda case: case[0].parent.name + "".join(case[1]),
 )
 def test_the_stack_comes_back_with_its_data(cluster, tmp_path, case):

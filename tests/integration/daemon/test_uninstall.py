@@ -100,6 +100,7 @@ def test_uninstall_with_kept_data_leaves_nothing_in_the_kernel(
     wait_until(lambda: shoal(*status) == "running", "it runs again", deadline_s=20)
 
 
+@pytest.mark.release_check
 def test_uninstall_removes_all_except_data_outside_shoals_directories(
     cluster: Cluster, shoal: Docker, source: Path
 ) -> None:

@@ -4,6 +4,7 @@ The wheel is built from the source archive, so it has only what that archive has
 """
 
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -16,10 +17,16 @@ import pytest
 from lab.api import wait_until
 from lab.images import web_name
 from package.build_deb import PROJECT, planned_version
+from tests.support.ci_sample import first_in_ci
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
 
 PAGE = "shoal/_lib/cli/console/page"
+BUILT_PAGE = PROJECT / "cli/console/page"
+# The real npm takes most of an installation's time, and CI has just run it for this checkout.
+COPYING_NPM = f"""#!/bin/sh
+[ "$1" != run ] || cp -r {shlex.quote(str(BUILT_PAGE))} ../cli/console/
+"""
 
 
 def run(*command: str | Path, cwd: Path, **environment: str) -> str:
@@ -30,7 +37,7 @@ def run(*command: str | Path, cwd: Path, **environment: str) -> str:
     return done.stdout + done.stderr
 
 
-def install(source: str | Path, venv: Path) -> Path:
+def install(source: str | Path, venv: Path, **environment: str) -> Path:
     """Install `source` in a new virtual environment, and return its site-packages.
 
     The environment borrows the libraries of this one, but not its editable Shoal.
@@ -40,7 +47,7 @@ def install(source: str | Path, venv: Path) -> Path:
     (packages / "libraries.pth").write_text(sysconfig.get_path("purelib"))
     pip = (sys.executable, "-m", "pip", "--python", venv / "bin/python", "install", "--no-index")
     options = ("--no-deps", "--no-build-isolation", "--ignore-installed", "--no-compile")
-    run(*pip, *options, source, cwd=venv, npm_config_prefer_offline="true")
+    run(*pip, *options, source, cwd=venv, npm_config_prefer_offline="true", **environment)
     return packages
 
 
@@ -49,11 +56,20 @@ def files(packages: Path) -> dict[str, bytes]:
     return {str(path.relative_to(packages)): path.read_bytes() for path in found}
 
 
-@pytest.fixture(scope="module")
-def from_git(lab_allowed: None, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    if shutil.which("npm") is None:
+@pytest.fixture(scope="module", params=first_in_ci("built page", "npm"))
+def from_git(
+    lab_allowed: None, request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Path:
+    programs = tmp_path_factory.mktemp("programs")
+    if request.param == "built page":
+        if not (BUILT_PAGE / "index.html").exists():
+            pytest.skip("the console is missing: make console")
+        (programs / "npm").write_text(COPYING_NPM)
+        (programs / "npm").chmod(0o755)
+    elif shutil.which("npm") is None:
         pytest.skip("npm is missing, which builds the console")
-    return install(f"git+file://{PROJECT}", tmp_path_factory.mktemp("git") / "venv")
+    venv = tmp_path_factory.mktemp("git") / "venv"
+    return install(f"git+file://{PROJECT}", venv, PATH=f"{programs}:{os.environ['PATH']}")
 
 
 @pytest.fixture(scope="module")
@@ -103,6 +119,7 @@ def test_the_wheel_has_the_files_of_a_working_installation(
 
 
 @pytest.mark.release_check
+@pytest.mark.parametrize("from_git", ["npm"], indirect=True)
 def test_both_installations_are_equal_and_run_the_main_job_beside_foreign_packages(
     wheel: Path, from_git: Path, tmp_path: Path
 ) -> None:

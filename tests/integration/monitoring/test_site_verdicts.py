@@ -67,6 +67,6 @@ def results(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[dict[s
         yield dict(zip(selected, futures, strict=True))
 
 
-@pytest.mark.parametrize("case", split_cases(CASES, in_ci=CASES[::2]))
+@pytest.mark.parametrize("case", split_cases(CASES, in_ci=CASES[2::4]))
 def test_verdicts_agree_with_visitors(results: dict[str, Future[str]], case: str) -> None:
     results[case].result()

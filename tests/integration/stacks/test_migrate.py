@@ -76,6 +76,7 @@ def test_a_compose_project_keeps_its_files_and_loses_no_request(both: Both, tmp_
     assert both.cli("exec", "blog-notes-1", "ls", "/notes").split() == ["first", "second"]
 
 
+@pytest.mark.release_check
 def test_a_database_moves_with_its_files_or_not_at_all(both: Both) -> None:
     home = both.cluster.machine("m2")
     both.form_swarm()

@@ -107,6 +107,7 @@ def wait_for_database(shell: LaptopShell) -> None:
     shell.run("shoal stack exec shop db sh -c 'until pg_isready -h 127.0.0.1; do sleep 0.2; done'")
 
 
+@pytest.mark.release_check
 def test_daily_work_over_ssh_and_with_a_role(cluster: Cluster) -> None:
     shell = LaptopShell(cluster)
     via = next(one for one in cluster.machines if one is not cluster.leader())

@@ -183,6 +183,7 @@ def saved_files(archive: bytes) -> list[tuple[str, bytes]]:
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("LAYER_SEEDS", "4"))))
+@pytest.mark.long_matrix
 async def test_each_release_has_the_files_of_a_build_from_nothing(
     nodes: list[Node], project: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
@@ -275,6 +276,7 @@ KEPT_DOCKERFILES = (
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("LAYER_SEEDS", "6"))))
+@pytest.mark.long_matrix
 async def test_uploads_of_changes_give_the_files_and_keys_of_a_build_from_nothing(
     nodes: list[Node], project: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
