@@ -11,6 +11,7 @@ import socket
 import struct
 import sys
 import termios
+import threading
 import tty
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
@@ -126,6 +127,22 @@ def _needs_reader() -> Iterator[None]:
         raise ExitCodeUnknown(*error.args) from error
 
 
+@contextlib.contextmanager
+def _signal_wakeups() -> Iterator[socket.socket]:
+    """Yield a socket that each signal makes readable.
+
+    A signal that arrives just before a wait, or in another thread, does not interrupt the wait. Its
+    handler would run only with the next output.
+    """
+    reader, writer = socket.socketpair()
+    writer.setblocking(False)
+    with reader, writer, contextlib.ExitStack() as stack:
+        if threading.current_thread() is threading.main_thread():  # the only one with handlers
+            before = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
+            stack.callback(signal.set_wakeup_fd, before)
+        yield reader
+
+
 @_needs_reader()
 def relay_terminal(
     raw: socket.socket,
@@ -146,11 +163,16 @@ def relay_terminal(
     escape = detach_keys.DetachKeyScanner(detach_keys.parse_detach_keys(keys))
     output.feed(started)
     raw.setblocking(False)
-    with selectors.PollSelector() as selector:  # not epoll, which refuses regular files as stdin
+    # This uses poll, because epoll refuses regular files as stdin.
+    with selectors.PollSelector() as selector, _signal_wakeups() as wakeups:
         selector.register(raw, selectors.EVENT_READ)
+        selector.register(wakeups, selectors.EVENT_READ)
         given = _Input(raw, selector) if stdin else None
         while True:
             for key, events in selector.select():
+                if key.fileobj is wakeups:
+                    wakeups.recv(CHUNK)
+                    continue
                 if given is not None and key.fileobj is not raw:
                     typed = given.read()
                     has_left = has_left or (is_tty and escape.feed(typed)[1])

@@ -346,4 +346,7 @@ def test_debug_passes_signals_to_its_command(shoal: Docker, box: str) -> None:
         assert client.stdout is not None
         assert client.stdout.readline() == b"ready\n"
         client.terminate()
-        assert client.wait() == 7
+        try:
+            assert client.wait(60) == 7
+        finally:
+            client.kill()  # or the end of the block would wait as long as the container runs

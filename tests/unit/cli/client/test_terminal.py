@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import termios
+import threading
 from collections.abc import Iterator
 from types import SimpleNamespace
 
@@ -149,3 +150,18 @@ def test_attached_output_that_ends_early_between_frames_is_a_failure(
     monkeypatch.setattr(Client, "hijack", lambda *_, **__: (ours, sent))
     said = CliRunner().invoke(shoal, ["-H", "unix:///none", *line.split()], standalone_mode=False)
     assert (said.stdout, bool(said.exit_code or said.return_value)) == ("dump", fails)
+
+
+@pytest.mark.timeout(30)
+def test_a_signal_that_does_not_interrupt_the_wait_is_handled_without_output() -> None:
+    """A signal in another thread acts like one that comes just before the wait."""
+    ours, theirs = socket.socketpair()
+    sender = threading.Timer(0.2, signal.raise_signal, [signal.SIGUSR1])
+    before = signal.signal(signal.SIGUSR1, lambda *_: theirs.shutdown(socket.SHUT_WR))
+    try:
+        with ours, theirs:
+            sender.start()
+            assert terminal.relay_terminal(ours, b"", stdin=False, is_tty=False) is False
+    finally:
+        sender.join()
+        signal.signal(signal.SIGUSR1, before)
