@@ -100,7 +100,7 @@ FINDERS := sim outage-finder volume-finder project-finder sequence-finder route-
 .PHONY: release-check
 release-check: ## all that a release needs: CI, long lab cases, finders, upgrades, CPU time, virtual machines (root; hours)
 	./.ci/run
-	SHOAL_TEST_CI=1 $(MAKE) --jobs=1 --keep-going MINUTES=10 check lab-tests $(FINDERS) upgrade-test bench-regression vms
+	SHOAL_TEST_CI=1 $(MAKE) --jobs=1 --keep-going MINUTES=10 check kernel-tests lab-tests $(FINDERS) upgrade-test bench-regression vms
 
 ##@ Parts of CI
 
@@ -143,7 +143,7 @@ slow-tests: setup ## run the unit tests that `make test` leaves out
 
 .PHONY: kernel-tests
 kernel-tests: setup ## test networks, images and mounts against the real kernel (root)
-	$(PYTEST) -n 3 --dist worksteal tests/kernel
+	$(PYTEST) -n 3 --dist worksteal $(ARGS) tests/kernel
 
 # A lab uses about half a core. The files start in the order of tests/integration/conftest.py.
 LAB_WORKERS := 3
