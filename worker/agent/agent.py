@@ -279,7 +279,7 @@ class Agent:
         redirects, leader, address = 0, None, None
         while True:
             self._remotes.set_addresses(self._membership.state.manager_addresses)
-            hint = self._hints.pop() if self._hints else None
+            hint = self._take_hint()
             # This node's own manager always answers, but may be the last to hear of the leader.
             address = hint or leader or self._remotes.pick(_now(), rather_not=address)
             began = _now()
@@ -302,6 +302,11 @@ class Agent:
                     wait_s = self._backoff.next_delay_s(most_s)
                 await wait_for_event(self._hinted, wait_s)
                 self._hinted.clear()
+
+    def _take_hint(self) -> str | None:
+        """Return the next hinted manager. Silent ones come last, as hints may be sent again."""
+        self._hints.sort(key=lambda address: address not in self._silent)
+        return self._hints.pop() if self._hints else None
 
     @property
     def leader_address(self) -> str:
