@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from common.model.node import Availability, Node
+from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
 from common.model.sidecars import owner_key
 from common.model.task import Task, TaskState
@@ -31,6 +31,7 @@ from manager.orchestrator.reconcile_state import (
     should_run,
 )
 from manager.queries import cluster_volumes
+from manager.queries.nodes import unmet_constraints
 from manager.specs import defaults, local_volumes, update_order
 from manager.specs.long_running_services import must_keep_running
 from manager.store.view import View
@@ -196,7 +197,8 @@ def can_start(view: View, service: Service, task: Task) -> bool:
     """Whether `task` is on its way, or waits for services that are."""
     awaits_owner = owner_key(task.spec) and task.status.reason is Reason.DEPENDENCY
     if not (task.waits_for or awaits_owner):
-        return not (is_unassigned(task) and task.status.err)
+        lacks_node = is_unassigned(task) and task.status.err
+        return not lacks_node or _awaits_unheard_node(view, task)
     awaited = [
         (needed, list(filter(should_run, view.find(Task, service_id=needed.id))))
         for needed in dependencies.blocking_services(view, service)
@@ -205,4 +207,14 @@ def can_start(view: View, service: Service, task: Task) -> bool:
     return bool(awaited) and all(
         any(other.waits_for or can_start(view, needed, other) for other in tasks)
         for needed, tasks in awaited
+    )
+
+
+def _awaits_unheard_node(view: View, task: Task) -> bool:
+    """Whether a node that may take `task` has yet to connect to a new leader, or to go down."""
+    return any(
+        node.status.state is NodeState.UNKNOWN
+        and node.spec.availability is Availability.ACTIVE
+        and not unmet_constraints(node, task.spec)
+        for node in view.all(Node)
     )

@@ -27,6 +27,7 @@ NO_SPARE_NODE = "one-per-node update m1 cut:m3@-15"
         pytest.param("slow-pair update m3 loss:m1@23", 0, id="the updated replica is lost"),
         pytest.param("slow-pair move m1 crash:m2@-6.2", 0, id="the other replica restarts"),
         pytest.param("slow-pair drain m3 crash:m2@-10", 0, id="it restarts during a drain"),
+        pytest.param("start-first drain m3 crash:m3@-1.4", 0, id="a drain after an election"),
         pytest.param(REBOOT, 11, id="a slow stop in a reboot"),
         pytest.param("shared-grace variable m3 cut:m1@-8", 51, id="within the loss grace"),
         pytest.param("shared variable m3 hiccup:m1@-4", 19, id="within the usual grace"),
@@ -41,6 +42,10 @@ def test_the_outage_is_short_and_the_operation_ends(line, outage_s):
     assert not outcome.missed_wake_ups
     if line.startswith(("shared", "volume")):
         assert not outcome.two_writers_s
+
+
+def test_a_rebooted_node_finds_the_new_leader_before_its_task_is_replaced():
+    assert not play(parse_case("slow-pair none m3 crash:m2@8.2 loss:m3@11.9")).two_writers_s
 
 
 @pytest.mark.parametrize(

@@ -55,6 +55,12 @@ def _unavoidable_s(case: Case, outcome: Outcome) -> Iterator[float]:
     # faults can also take both replicas, of which each alone leaves one.
     if outcome.no_quorum_s:
         yield outcome.no_quorum_s + FAILOVER_S + shape.boot_s
+    # While one node is drained and another one is away, all replicas have to go to the third. A
+    # second fault there takes them all, as it would a single replica.
+    if case.operation.startswith("drain") and len(case.faults) > 1:
+        last = max(case.faults, key=lambda fault: fault.at_s)
+        if last.machine in outcome.sole_hosts:
+            yield _limit_s(case, last)
     # A stop order cannot be taken back. A fault may come before its successor runs, or so shortly
     # before the order that the leader knows nothing of it.
     for fault in case.faults:

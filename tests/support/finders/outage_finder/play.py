@@ -28,6 +28,7 @@ class Outcome:
     outage_s: float = 0  # without a serving replica
     two_writers_s: float = 0
     no_quorum_s: float = 0
+    sole_hosts: set[str] = dataclasses.field(default_factory=set)  # machines with all replicas
     stop_orders: dict[str, float] = dataclasses.field(default_factory=dict)  # by task id
     missed_wake_ups: set[str] = dataclasses.field(default_factory=set)
     escapes: list[str] = dataclasses.field(default_factory=list)  # of a sidecar
@@ -127,11 +128,14 @@ def _has_quorum(cluster: SimulatedCluster) -> bool:
 async def _measure(cluster: SimulatedCluster, outcome: Outcome, now_s: float) -> None:
     while True:
         serving = _serving(cluster)
-        slots = [process.name for process in cluster.running("web")]
+        running = cluster.running("web")
+        slots = [process.name for process in running]
         if not serving:
             outcome.outage_s += _SAMPLE_S
         if len(set(slots)) < len(slots):
             outcome.two_writers_s += _SAMPLE_S
+        if len(set(slots)) > 1 and len(hosts := {one.machine.name for one in running}) == 1:
+            outcome.sole_hosts |= hosts
         if not _has_quorum(cluster):
             outcome.no_quorum_s += _SAMPLE_S
         for task in cluster.view().all(Task):
