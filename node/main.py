@@ -244,11 +244,12 @@ def _make_parts(
 
     Their modules take 3 MB of memory. They are imported here, so that workers do not load them.
     """
+    has_had_manager = "manager.components" in sys.modules  # its store was frozen, too
     drop_docstrings()  # first, so that the import can use their memory
     from manager.components import ManagerComponents
 
     drop_docstrings()
-    freeze_gc()
+    freeze_gc(unfreeze=has_had_manager)
     return ManagerComponents(store=store, raft=raft, clock=clock, ids=ids, rng=rng, config=settings)
 
 

@@ -39,12 +39,15 @@ def configure_malloc() -> None:
         mallopt(_M_MMAP_THRESHOLD, _MMAP_BYTES)
 
 
-def freeze_gc() -> None:
+def freeze_gc(*, unfreeze: bool = False) -> None:
     """Exclude all existing objects from garbage collection, and make later collections rarer.
 
     Called after the daemon's imports, because the objects of modules are never freed. Most new
-    objects need no collector, because reference counting frees them.
+    objects need no collector, because reference counting frees them. With `unfreeze`, it first
+    frees the garbage among the objects that earlier calls have excluded.
     """
+    if unfreeze:
+        gc.unfreeze()
     gc.collect()
     gc.freeze()
     gc.set_threshold(YOUNG_MAX)
