@@ -214,6 +214,7 @@ def _awaits_unheard_node(view: View, task: Task) -> bool:
     """Whether a node that may take `task` has yet to connect to a new leader, or to go down."""
     return any(
         node.status.state is NodeState.UNKNOWN
+        and node.status.addr  # one that has never connected may stay unknown for good
         and node.spec.availability is Availability.ACTIVE
         and not unmet_constraints(node, task.spec)
         for node in view.all(Node)

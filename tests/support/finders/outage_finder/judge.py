@@ -1,8 +1,16 @@
 """Judges a case. Its budget is the operation alone, plus each fault alone, plus 5 seconds."""
 
+import math
 from collections.abc import Iterator
 
-from tests.support.finders.outage_finder.case import FAULTS, NO_OPERATION, SHAPES, Case, Fault
+from tests.support.finders.outage_finder.case import (
+    FAULTS,
+    NO_OPERATION,
+    OPERATIONS,
+    SHAPES,
+    Case,
+    Fault,
+)
 from tests.support.finders.outage_finder.play import Outcome, play
 
 SLACK_S = 5.0
@@ -58,8 +66,12 @@ def _unavoidable_s(case: Case, outcome: Outcome) -> Iterator[float]:
     # While one node is drained and another one is away, all replicas have to go to the third. A
     # second fault there takes them all, as it would a single replica.
     if case.operation.startswith("drain") and len(case.faults) > 1:
-        last = max(case.faults, key=lambda fault: fault.at_s)
-        if last.machine in outcome.sole_hosts:
+        first, last = sorted(case.faults, key=lambda fault: fault.at_s)[-2:]
+        drained = OPERATIONS[case.operation].split()[-1]
+        is_last_node = drained not in (first.machine, last.machine)
+        back_s = first.at_s + FAULTS[first.kind].lasts_s
+        has_all = outcome.sole_hosts.get(last.machine, math.inf) <= min(back_s, last.at_s)
+        if is_last_node and has_all and FAULTS[last.kind].limit_s:
             yield _limit_s(case, last)
     # A stop order cannot be taken back. A fault may come before its successor runs, or so shortly
     # before the order that the leader knows nothing of it.

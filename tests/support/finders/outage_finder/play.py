@@ -28,7 +28,8 @@ class Outcome:
     outage_s: float = 0  # without a serving replica
     two_writers_s: float = 0
     no_quorum_s: float = 0
-    sole_hosts: set[str] = dataclasses.field(default_factory=set)  # machines with all replicas
+    # By machine: the first moment at which it had all of several replicas
+    sole_hosts: dict[str, float] = dataclasses.field(default_factory=dict)
     stop_orders: dict[str, float] = dataclasses.field(default_factory=dict)  # by task id
     missed_wake_ups: set[str] = dataclasses.field(default_factory=set)
     escapes: list[str] = dataclasses.field(default_factory=list)  # of a sidecar
@@ -135,7 +136,7 @@ async def _measure(cluster: SimulatedCluster, outcome: Outcome, now_s: float) ->
         if len(set(slots)) < len(slots):
             outcome.two_writers_s += _SAMPLE_S
         if len(set(slots)) > 1 and len(hosts := {one.machine.name for one in running}) == 1:
-            outcome.sole_hosts |= hosts
+            outcome.sole_hosts.setdefault(hosts.pop(), now_s)
         if not _has_quorum(cluster):
             outcome.no_quorum_s += _SAMPLE_S
         for task in cluster.view().all(Task):
