@@ -386,3 +386,11 @@ async def test_a_power_cut_does_not_give_a_broken_release_to_a_whole_group():
         cluster.registry.push("web:3", Program())
         await cluster.shoal("service update --image web:3 web")
         assert images(cluster) == ["web:3"] * 3
+
+
+async def test_a_drain_does_not_wait_for_a_node_that_has_never_connected():
+    async with simulated_cluster() as cluster:
+        await cluster.shoal("service create --name web web:1")
+        await cluster.manager.store.update(lambda tx: tx.put(Node(id="joining")))
+        await cluster.shoal("node update --availability drain m1")
+        await cluster.until(lambda: not cluster.running("web"), 10)
