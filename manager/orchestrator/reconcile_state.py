@@ -312,8 +312,7 @@ def presumed_stop_time(context: ServiceContext, slot: Slot, task: Task) -> dt.da
         return None
     if not task.status.state.on_node or _has_run_elsewhere(context, slot, since):
         return None
-    config = context.service.spec.update_config
-    is_exclusive = config is not None and config.order == "stop-first"
+    is_exclusive = _asks_for_stop_first(context.service)
     if is_exclusive and is_stopping(node) and has_writable_mount(task.spec):
         return unexpired_deadline(context.now, since, defaults.stop_grace(task.spec) + STOP_MARGIN)
     eviction = eviction_time(context, node)
@@ -322,6 +321,23 @@ def presumed_stop_time(context: ServiceContext, slot: Slot, task: Task) -> dt.da
     if is_exclusive and node.spec.availability is not Availability.DRAIN:
         return eviction
     return unexpired_deadline(context.now, since, min(eviction, node.status.awaited_until) - since)
+
+
+def unheard_node_grace(context: ServiceContext, node: Node) -> dt.timedelta:
+    """Return how long a successor waits for `node`, if a new leader has yet to hear from it.
+
+    Elections can put off the moment at which it is marked down, so the `loss_grace` counts before.
+    """
+    is_drained = node.spec.availability is Availability.DRAIN
+    is_unheard = node.status.state is NodeState.UNKNOWN and not is_drained
+    if is_unheard and _asks_for_stop_first(context.service):
+        return extensions.parse_stored(context.service.spec).loss_grace
+    return dt.timedelta()
+
+
+def _asks_for_stop_first(service: Service) -> bool:
+    config = service.spec.update_config
+    return config is not None and config.order == "stop-first"
 
 
 def _has_run_elsewhere(context: ServiceContext, slot: Slot, since: dt.datetime) -> bool:

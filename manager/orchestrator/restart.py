@@ -33,6 +33,7 @@ from manager.orchestrator.reconcile_state import (
     should_run,
     target_task_state,
     unexpired_deadline,
+    unheard_node_grace,
 )
 from manager.specs import defaults, update_order
 from manager.specs.outdated_tasks import is_task_outdated
@@ -288,4 +289,5 @@ def _stop_deadline(
     if node_is_down(node):
         return presumed_stop_time(context, slot, old)
     # A disconnected node gets the stop request only when it reconnects.
-    return unexpired_deadline(context.now, max(since, node.updated_at), stop_timeout(old))
+    wait = max(stop_timeout(old), unheard_node_grace(context, node))
+    return unexpired_deadline(context.now, max(since, node.updated_at), wait)

@@ -44,8 +44,17 @@ def test_the_outage_is_short_and_the_operation_ends(line, outage_s):
         assert not outcome.two_writers_s
 
 
-def test_a_rebooted_node_finds_the_new_leader_before_its_task_is_replaced():
-    assert not play(parse_case("slow-pair none m3 crash:m2@8.2 loss:m3@11.9")).two_writers_s
+@pytest.mark.parametrize(
+    "line",
+    [
+        pytest.param("slow-pair none m3 crash:m2@8.2 loss:m3@11.9", id="a dead manager is named"),
+        pytest.param("grace-trio variable m1 hiccup:m3@2.4 hang:m1@-11.8", id="an unheard node"),
+    ],
+)
+def test_a_change_of_leader_brings_no_second_writer(line):
+    outcome = play(parse_case(line))
+    assert not outcome.two_writers_s
+    assert outcome.has_settled
 
 
 @pytest.mark.parametrize(
