@@ -294,5 +294,15 @@ class _CrashLog(logging.Handler):
         self._crashes = crashes
 
     def emit(self, record: logging.LogRecord) -> None:
-        if record.exc_info:
-            self._crashes.append(self.format(record))
+        if record.exc_info and not _is_tie_in_shutdown(text := self.format(record)):
+            self._crashes.append(text)
+
+
+def _is_tie_in_shutdown(traceback: str) -> bool:
+    """aiohttp logs this if a request ends in the very turn in which its shutdown stops waiting.
+
+    The response has been sent by then. Virtual time makes such a tie likely.
+    """
+    return (
+        "self._handler_waiter.set_result(None)\nasyncio.exceptions.InvalidStateError" in traceback
+    )
