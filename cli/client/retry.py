@@ -101,7 +101,7 @@ class ManagerRetry:
         self._before_retry()
         host = self._client.host
         time.sleep(self._pause_s)
-        self._tell_if_due(host, error)  # first, because the search for another host can be slow
+        self._tell_if_due(host, error)  # before the failover, which can take seconds
         if not self._same_manager:
             self._client.fail_over()
         self._failed_hosts.add(host)
@@ -110,7 +110,7 @@ class ManagerRetry:
 
     def _tell_if_due(self, host: str, error: Exception) -> None:
         if not self._failed_hosts and _is_silence(error):
-            return  # the watchdog has just named a frozen daemon
+            return  # the watchdog has already printed the notice for this daemon
         if time.monotonic() - self._answered_s >= NOTICE_S and not self._has_told:
             self._has_told = True
             self._client.note(waiting_notice(host, error))

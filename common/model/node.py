@@ -188,7 +188,7 @@ class Node(Object, frozen=True, kw_only=True):
     # Digest of the certificate before the newest one. Until the node uses the newest one, it can
     # renew this one again, even if it has expired.
     certificate_before: str = ""
-    # Until the node first connects: digest of the secret with which its join can be withdrawn
+    # SHA-256 of the secret that cancels an interrupted join; cleared when the node first connects
     join_digest: str = ""
     boot_id: str = ""  # boot id that the node reported with its last session
     # HOST:PORT of the cluster listener that the node reported with its last session

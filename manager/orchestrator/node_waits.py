@@ -63,7 +63,7 @@ class StopGuard:
             if is_on_down_node(context, successor):
                 return down_node_cause(context, successor)
         for member in filter(is_restarting, slot.active):
-            # The majority may return by itself. Otherwise, all members would get an untried spec.
+            # Wait for the group to regain its quorum, or all members would be updated at once.
             if group_turns.is_urgent(context, self._task_plan, slot):
                 return _restart_cause(context, self._task_plan, member)
         silent = [id for id in context.silent_nodes() if _is_involved(context, slot, id)]

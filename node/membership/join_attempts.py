@@ -1,4 +1,4 @@
-"""Withdraws this machine's requests to join that have not made it a node.
+"""Asks the leader to remove the node entries that this machine's interrupted joins have left.
 
 The leader adds a node before it answers. If that answer is lost, or the daemon ends before it has
 saved it, nothing on the machine would know of the entry. So each request has a secret, which is on
@@ -26,7 +26,7 @@ from common.wire import rpc
 
 log = logging.getLogger(__name__)
 
-ATTEMPTS_MAX = 8  # a script may try to join for ever
+ATTEMPTS_MAX = 8  # limits the file if a script retries `swarm join` in a loop
 PAUSE_MIN_S = 1.0
 PAUSE_MAX_S = 300.0
 # About a day, because the manager may be gone for good. An entry then stays until `node rm`.
