@@ -5,11 +5,12 @@ come from one node. Only commands that follow something, or wait for a leader, c
 they repeat only idempotent requests.
 """
 
+import contextlib
 import functools
 import queue
 import re
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from cli.client.client import TIMEOUT_S, Client
@@ -84,8 +85,8 @@ class FailoverClient(Client):
 
     def _find_other(self, silent: Client) -> bool:
         """Return whether another manager has a leader. `fail_over` then asks that one first."""
-        found, said = _first([client for client in self._clients if client is not silent])
-        if found is None or said[found.host] == _NO_LEADER:
+        found = _first_with_leader([client for client in self._clients if client is not silent])
+        if found is None:
             return False
         self._standby = found
         return True
@@ -116,6 +117,27 @@ class FailoverClient(Client):
         if skipped := lines[: self.hosts.index(self.host)]:
             using = f"Warning: using {self.host}, with the containers, images and volumes there"
             self.note("\n  ".join([using, *skipped]))
+
+
+@contextlib.contextmanager
+def with_standbys(client: Client, standbys: Sequence[Client]) -> Iterator[None]:
+    """Abort the repeatable requests of a silent `client` once one of `standbys` has a leader."""
+    own = client.watchdog
+    client.watchdog = Watchdog(
+        client.host,
+        client.connection,
+        client.note,
+        lambda: _first_with_leader(standbys) is not None,
+    )
+    try:
+        yield
+    finally:
+        client.watchdog = own
+
+
+def _first_with_leader(clients: Sequence[Client]) -> Client | None:
+    found, said = _first(clients)
+    return None if found is None or said[found.host] == _NO_LEADER else found
 
 
 def _first(clients: Sequence[Client]) -> tuple[Client | None, dict[str, str]]:

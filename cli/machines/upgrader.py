@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from cli.client.client import Client
 from cli.client.errors import ApiError, CliError, MalformedResponse, RetryableError
+from cli.client.failover import with_standbys
 from cli.client.retry import ManagerRetry
 from cli.machines import host_setup, local_repository, moved_tasks, restart_hold, upgrade_plan
 from cli.machines.machine_facts import MachineFacts, gather_facts, has_connected, running_version
@@ -21,8 +22,10 @@ from cli.machines.release_packages import ReleasePackages, build_command
 from cli.machines.ssh_session import SshFailed, SshSession
 from cli.machines.upgrade_plan import Member, UpgradeStep
 from cli.output.output_file import open_atomic
+from cli.waiting.manager_retry import is_interruption
 from common.model.extension_labels import UPGRADE
 from common.package_versions import is_same_code, release_of
+from common.reason_codes import Reason
 from common.release_versions import is_older
 from common.version import VERSION
 
@@ -68,6 +71,7 @@ class NodeUpgrader:
         self._changes_release = False  # whether a manager gets another release
         self._unlock_key = ""
         self._backup: Path | None = None
+        self._last_answered: Client | None = None
         self._places = moved_tasks.TaskPlaces()
 
     def examine(self, login: SshSession) -> None:
@@ -221,7 +225,7 @@ class NodeUpgrader:
     # --- requests to the cluster
 
     def _ask(self, request: Callable[[Client], T]) -> T:
-        """Return the first answer of a manager that has a leader.
+        """Return the first answer of a manager that has a leader. `request` must be idempotent.
 
         Each request has a connection of its own, because any of the daemons may have restarted.
         """
@@ -230,17 +234,18 @@ class NodeUpgrader:
         has_manager = any(one.facts.is_manager for one in self._examined)
         if not has_manager:
             managers.append(self._client)
+        # In a fixed order, a frozen manager would hold up each request anew.
+        managers.sort(key=lambda manager: manager is not self._last_answered)
         errors = []
-        for manager in managers:
-            manager.was_stale = False
+        for index, manager in enumerate(managers):
             try:
-                answer = request(manager)
+                with with_standbys(manager, managers[index + 1 :]):
+                    answer = _ask_each_host(manager, request)
             except _NO_ANSWER as error:
                 errors.append(f"{manager.host}: {error}")
                 continue
-            if not manager.was_stale:
-                return answer
-            errors.append(f"{manager.host}: the cluster has no leader; see: shoal why")
+            self._last_answered = manager
+            return answer
         if not has_manager:
             errors.append("Name a manager that works, or set SHOAL_HOST=ssh://USER@MANAGER.")
         raise CliError("\n".join(errors))
@@ -499,6 +504,22 @@ class NodeUpgrader:
                 "In 10 minutes the upgrade is finalized, and new features work. To keep a "
                 "downgrade possible for longer, run: shoal swarm update --upgrade hold"
             )
+
+
+def _ask_each_host(manager: Client, request: Callable[[Client], T]) -> T:
+    """Return a current answer. Only the client of SHOAL_HOST can have more than one host to try."""
+
+    def attempt() -> T:
+        manager.was_stale = False
+        answer = request(manager)
+        if manager.was_stale:
+            raise ApiError(503, "the cluster has no leader; see: shoal why", Reason.NO_LEADER)
+        return answer
+
+    def is_retryable(error: Exception) -> bool:
+        return len(manager.hosts) > 1 and is_interruption(error)
+
+    return ManagerRetry(manager, is_retryable, limit_s=0).call(attempt)
 
 
 def _may_be_manager(facts: MachineFacts) -> bool:

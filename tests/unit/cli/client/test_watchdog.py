@@ -7,12 +7,15 @@ import socketserver
 import ssl
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 
 from cli.client import failover, reconnect, retry, watchdog
 from cli.client.client import Client
 from cli.client.errors import MalformedResponse, NoResponse
+from cli.machines import upgrader
+from cli.machines.machine_facts import MachineFacts
 from cli.waiting.manager_retry import ask_leader
 from tests.unit.cli.client.fake_ssh import programs
 
@@ -133,6 +136,44 @@ def test_a_poll_goes_on_at_the_next_manager(daemons):
     first.is_frozen = True
     assert ask_leader(client, lambda: client.call("GET", "/tasks", patient=True)) == "first\n"
     assert client.host == second.host
+
+
+def upgrader_of(client, *managers):
+    """Return an upgrader that has logged in to `managers`."""
+    made = upgrader.NodeUpgrader(options=None, client=client, say=len)
+    for daemon in managers:
+        login = SimpleNamespace(daemon_client=Client(daemon.host))
+        made._examined.append(upgrader._Machine(login, MachineFacts("m", is_manager=True)))
+    return made
+
+
+@pytest.mark.parametrize("has_logins", [True, False])
+def test_an_upgrade_leaves_a_frozen_manager_once(daemons, has_logins):
+    first, second = daemons
+    client = failover.FailoverClient([first.host, second.host], len, None, "-H")
+    client.get("/nodes")
+    upgrade = upgrader_of(client, *(daemons if has_logins else ()))
+    first.is_frozen = True
+    asked = []
+
+    def request(manager):
+        asked.append(manager.host)
+        return manager.get("/nodes")
+
+    assert upgrade._ask(request) == upgrade._ask(request) == "first\n"
+    assert asked == [first.host, second.host, second.host]
+
+
+def test_an_upgrade_waits_for_a_silent_manager_while_no_other_has_a_leader(daemons):
+    first, second = daemons
+    first.is_frozen = True
+    second.leader = b"none"
+    upgrade = upgrader_of(None, first, second)
+    with ThreadPoolExecutor(1) as asker:
+        host = asker.submit(upgrade._ask, lambda manager: manager.get("/nodes") and manager.host)
+        second.wait_for_pings(3)
+        first.finish.set()
+        assert host.result() == first.host
 
 
 def test_a_tls_handshake_with_a_frozen_daemon_is_aborted(monkeypatch):
