@@ -51,6 +51,8 @@ class Connection:
     def __init__(self, timeout: float | None) -> None:
         self.timeout = timeout
         self.has_sent = False  # whether the daemon may have got the request
+        # This is True once the other kernel has accepted a TCP connection, which needs no daemon.
+        self.was_accepted = False
         self.watchdog: _Watcher | None = None
         # This is copied from the thread that has last used the connection.
         self.can_fail_over = this_thread.can_fail_over
@@ -203,6 +205,7 @@ class TcpConnection(Connection):
         if errors:
             raise errors.pop()  # a reference cycle would keep the callers' responses open
         [sock] = opened
+        self.was_accepted = True
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in _KEEP_ALIVE.items():

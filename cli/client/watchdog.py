@@ -6,6 +6,7 @@ TCP sends no keep-alives while data is unacknowledged. A time limit would cut of
 
 import errno
 import threading
+from collections import deque
 from collections.abc import Callable
 
 from cli.client.connection import NO_ROUTE, Connection
@@ -46,6 +47,8 @@ class Watchdog:
         # This counts the seconds since a ping became due, and is negative until then.
         self._overdue_s = -QUIET_S
         self._silent_s = 0.0  # the full periods of SILENCE_S since the last sign of life
+        # These are the last pings since that sign. The newest one may still be connecting.
+        self._pings: deque[Connection] = deque(maxlen=2)
         self._threads: dict[Callable[[], None], threading.Thread] = {}
 
     def watch(self, connection: Connection) -> None:
@@ -62,6 +65,7 @@ class Watchdog:
         with self._lock:
             self._overdue_s = -QUIET_S
             self._silent_s = 0
+            self._pings.clear()
 
     def _run(self) -> None:
         while True:
@@ -81,7 +85,10 @@ class Watchdog:
                 self._overdue_s = -QUIET_S  # later connections get their own time
                 self._silent_s += SILENCE_S
                 may_recover = self._silent_s < OVERLOAD_S
-            self._abort([each for each in connections if not (may_recover and _is_spared(each))])
+                machine_runs = any(ping.was_accepted for ping in self._pings)
+            if may_recover:
+                connections = [each for each in connections if not _is_spared(each, machine_runs)]
+            self._abort(connections)
             return
         if overdue_s >= 0:
             self._start_unless_running(self._ping)
@@ -103,6 +110,8 @@ class Watchdog:
             # A second ping still fits into the time limit, if this one is lost.
             connection = self._new_connection(SILENCE_S * 0.75)
             connection.watchdog = None
+            with self._lock:
+                self._pings.append(connection)
             try:
                 connection.request("GET", "/_ping", {}).close()
             except TimeoutError:
@@ -126,8 +135,9 @@ class Watchdog:
             connection.abort(f"{self._host} does not answer")
 
 
-def _is_spared(connection: Connection) -> bool:
-    return connection.is_change and connection.notices_lost_machine and not connection.can_fail_over
+def _is_spared(connection: Connection, machine_runs: bool) -> bool:
+    would_lose_work = connection.is_change and not connection.can_fail_over
+    return would_lose_work and (machine_runs or connection.notices_lost_machine)
 
 
 def _wait_for_tick() -> None:

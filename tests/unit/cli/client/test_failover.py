@@ -1,6 +1,7 @@
 """Tests the choice among several managers, and that a dead connection ends each kind of wait."""
 
 import contextlib
+import errno
 import json
 import socket
 import socketserver
@@ -10,6 +11,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -182,6 +184,13 @@ def secure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[An
         yield server, Client(server.host, tls=tls.client_context(cert, cert, key))
 
 
+def lose_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the open connections stay silent. Unlike with a frozen daemon, new ones fail."""
+    no_route = OSError(errno.EHOSTUNREACH, "No route to host")
+    monkeypatch.setattr(socket, "create_connection", Mock(side_effect=no_route))
+    monkeypatch.setattr(watchdog, "SILENCE_S", 0.05)
+
+
 def test_a_quiet_stream_stays_open_while_pings_are_answered(secure: tuple[Any, Client]) -> None:
     server, client = secure
     with client.hijack("/stream", {})[0] as raw:
@@ -194,21 +203,19 @@ def test_a_quiet_stream_stays_open_while_pings_are_answered(secure: tuple[Any, C
 def test_a_dead_tls_connection_ends_a_stream(
     secure: tuple[Any, Client], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    server, client = secure
+    _, client = secure
     with client.hijack("/stream", {})[0] as raw:
-        server.is_on = False
-        monkeypatch.setattr(watchdog, "SILENCE_S", 0.05)
+        lose_machine(monkeypatch)
         with pytest.raises(ConnectionLost, match="does not answer"):
             raw.recv(9)
 
 
 @pytest.mark.parametrize("is_upload", [False, True])
 def test_a_dead_tls_connection_ends_a_request_without_a_time_limit(secure, monkeypatch, is_upload):
-    server, client = secure
+    _, client = secure
 
     def body():
-        server.is_on = False
-        monkeypatch.setattr(watchdog, "SILENCE_S", 0.05)
+        lose_machine(monkeypatch)
         while is_upload:
             yield bytes(1 << 20)
 

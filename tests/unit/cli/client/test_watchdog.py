@@ -8,6 +8,7 @@ import ssl
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -288,3 +289,23 @@ def test_a_build_does_not_wait_for_good(daemons, pass_silence):
         pass_silence(660)
         with pytest.raises(MalformedResponse, match="does not answer"):
             build.read()
+
+
+@pytest.mark.parametrize(("machine_runs", "limit_s"), [(True, 615), (False, 62)])
+def test_over_tcp_a_build_outlasts_an_overload_but_not_its_machine(
+    pass_silence, monkeypatch, machine_runs, limit_s
+):
+    with socket.create_server(("127.0.0.1", 0)) as listener:  # only the kernel answers
+        client = Client(f"tcp://127.0.0.1:{listener.getsockname()[1]}")
+        build = client.connection(None)
+        build.is_change = True
+        with build.connect():
+            with monkeypatch.context() as patch:
+                patch.setattr(watchdog, "SILENCE_S", 0.05)  # the ping's time limit
+                if not machine_runs:
+                    patch.setattr(socket, "create_connection", Mock(side_effect=TimeoutError))
+                client.watchdog._ping()
+            pass_silence(limit_s - 5)
+            assert build.is_open
+            pass_silence(5)
+            assert not build.is_open
