@@ -10,6 +10,7 @@ import click
 
 from cli.client.client import Client
 from cli.client.errors import CliError, MalformedResponse
+from cli.client.retry import NOTICE_S
 from cli.flags.yes import is_yes_given
 from cli.output import format as fmt
 from cli.output.timestamps import parse_api_time
@@ -119,12 +120,19 @@ def wait_for_certificates(
 ) -> list[CertificateJson]:
     """Wait a limited time for the awaited certificates. Return the wanted ones."""
     start = time.monotonic()
+    has_told = False
     while True:
         found: list[CertificateJson] = ask_leader(client, lambda: client.get("/shoal/certificates"))
-        states = {one["State"] for one in found if is_awaited(one)}
+        awaited = [one for one in found if is_awaited(one)]
+        states = {one["State"] for one in awaited}
         patience_s = ORDER_S if "ordering" in states else PROBE_S if "failing" in states else 0
-        if time.monotonic() - start >= patience_s:
+        waited_s = time.monotonic() - start
+        if waited_s >= patience_s:
             return list(filter(is_wanted, found))
+        if waited_s >= NOTICE_S and not has_told:
+            has_told = True
+            hosts = fmt.truncated_list([one["Host"] for one in awaited])
+            client.note(fmt.replace_control_chars(f"Waiting for the certificate of {hosts}"))
         time.sleep(POLL_S)
 
 

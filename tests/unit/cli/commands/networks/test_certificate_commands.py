@@ -11,6 +11,7 @@ from cli.commands.stacks import stack_deployments
 from cli.main import shoal
 from cli.waiting import certificates
 from cli.waiting.certificates import LETS_ENCRYPT
+from tests.unit.cli.fake_clock import FakeClock
 
 
 class Daemon:
@@ -80,6 +81,20 @@ def test_valid_certificates_cost_one_request():
     answers = [[valid | {"NotAfter": "2999-01-01T00:00:00Z"}]]
     client = SimpleNamespace(get=lambda *_, **__: answers.pop())
     assert list(certificates.report_certificates(client, "shop", ["web"])) == ["a.test"]
+
+
+@pytest.mark.parametrize(
+    ("order_s", "notes"), [(2, []), (20, ["Waiting for the certificate of a.test"])]
+)
+def test_only_a_slow_order_is_named(monkeypatch, order_s, notes):
+    clock, said = FakeClock(), []
+    monkeypatch.setattr(certificates, "time", clock)
+
+    def get(_):
+        return [{"Host": "a.test", "State": "ordering" if clock.now_s < order_s else "valid"}]
+
+    certificates.wait_for_certificates(SimpleNamespace(get=get, note=said.append), bool, bool)
+    assert said == notes
 
 
 def test_a_quiet_deployment_warns_if_visitors_cannot_open_the_site(monkeypatch, capsys):
