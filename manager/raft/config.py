@@ -39,6 +39,8 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     # A new snapshot is taken when the entries applied since the last one have this size
     # (see snapshot_policy.py).
     snapshot_log_bytes: int = 32 << 20
+    # From this size on, it is also taken when these entries are twice as large as the last one.
+    snapshot_log_bytes_min: int = 4 << 20
     # `snapshot_entries` and `snapshot_log_bytes` grow with the size of the last snapshot, up to
     # this factor.
     snapshot_stretch_max: int = 4

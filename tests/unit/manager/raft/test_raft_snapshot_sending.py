@@ -26,7 +26,10 @@ DUE = RaftConfig(snapshot_entries=1000, snapshot_log_bytes=32 * MIB, snapshot_st
     ("last_size", "entries", "size"),
     [
         pytest.param(0, 1000, 0, id="the first, by entries"),
-        pytest.param(0, 1, 32 * MIB, id="the first, by bytes"),
+        pytest.param(0, 1, 4 * MIB, id="the first, by bytes"),
+        pytest.param(MIB, 1, 4 * MIB, id="a small cluster has a short log"),
+        pytest.param(5 * MIB, 1, 10 * MIB, id="twice the size of the last"),
+        pytest.param(20 * MIB, 1, 32 * MIB, id="no more than the usual size"),
         pytest.param(64 * MIB, 1000, 0, id="a state that is cheap to write"),
         pytest.param(128 * MIB, 2000, 0, id="twice as many after a larger one"),
         pytest.param(200 * MIB, 1, 100 * MIB, id="half the size of the last"),
