@@ -111,3 +111,13 @@ def test_records_are_expected_until_the_user_gives_them_up(ledger: Ledger) -> No
     ledger.deleted([{"a": 3}])
     assert not ledger.is_gone([{"a": 3}], {"a": 5})
     assert ledger.missed({"a": 3}, {"a": 5}) == 0
+
+
+def test_a_service_that_becomes_per_node_gives_up_only_its_own_records(ledger: Ledger) -> None:
+    ledger.consents = {"worker": Consent(apart=True)}
+    start(ledger, Writer("b", "worker", "worker", 2, "m3"), {})
+    ledger.wrote("b", 3)
+    assert ledger.missed({"a": 5}, ledger.acknowledged) == 3
+    ledger.keep_apart("worker")
+    assert ledger.missed({"a": 5}, ledger.acknowledged) == 0
+    assert ledger.missed({"b": 3}, ledger.acknowledged) == 5

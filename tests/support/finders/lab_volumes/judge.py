@@ -121,7 +121,10 @@ class Judge:
                 self.ledgers[name].consents = consents
                 needed = {user for user, one in consents.items() if one.replicas or one.apart}
                 self.warned = {(v, user) for v, user in self.warned if v != name or user in needed}
-                if consents and all("per-node" in one.labels for one in consents.values()):
+                per_node = [user for user, one in consents.items() if "per-node" in one.labels]
+                for user in per_node:
+                    self.ledgers[name].keep_apart(user)
+                if consents and len(per_node) == len(consents):
                     self.ledgers[name].spread()
 
         def is_honest() -> bool:

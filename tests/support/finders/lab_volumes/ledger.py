@@ -183,6 +183,10 @@ class Ledger:
         self._histories, self._is_lost = [History()], False
         self.give_up()
 
+    def keep_apart(self, service: str) -> None:
+        """Note that the user lets `service` have its own files on each node, also the old ones."""
+        self._given_up |= {id for id, one in self.writers.items() if one.service == service}
+
     def deleted(self, copies: Iterable[Files]) -> None:
         """Note that the user has deleted files on purpose, and that `copies` are left."""
         copies = list(copies)
