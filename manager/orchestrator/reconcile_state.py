@@ -324,13 +324,14 @@ def presumed_stop_time(context: ServiceContext, slot: Slot, task: Task) -> dt.da
 
 
 def unheard_node_grace(context: ServiceContext, node: Node) -> dt.timedelta:
-    """Return how long a successor waits for `node`, if a new leader has yet to hear from it.
+    """Return how long a successor waits for `node`, if the leader does not hear from it.
 
-    Elections can put off the moment at which it is marked down, so the `loss_grace` counts before.
+    An election, or a hung daemon that still accepts connections, can put off the moment at which
+    the node is marked down. So the `loss_grace` counts before that, too.
     """
-    is_drained = node.spec.availability is Availability.DRAIN
-    is_unheard = node.status.state is NodeState.UNKNOWN and not is_drained
-    if is_unheard and _asks_for_stop_first(context.service):
+    if node.spec.availability is Availability.DRAIN or not _asks_for_stop_first(context.service):
+        return dt.timedelta()
+    if node.status.state is NodeState.UNKNOWN or node.id in context.silent_nodes():
         return extensions.parse_stored(context.service.spec).loss_grace
     return dt.timedelta()
 

@@ -157,8 +157,8 @@ def start_delayed_tasks(context: ServiceContext, task_plan: TaskPlan, *, start_f
     """Start tasks whose restart delay has passed, and whose predecessor has stopped.
 
     The predecessor is the old task in the same slot. If it has not stopped within `stop_timeout`,
-    the new task starts anyway. Without `start_first`, or with `Task.stops_first`, the new task also
-    waits while the old task should still run.
+    the new task starts anyway, except within `unheard_node_grace`. Without `start_first`, or with
+    `Task.stops_first`, the new task also waits while the old task should still run.
     """
     awaits_check = update_order.awaits_volume_check(context.service)
     for slot in task_plan.slots().values():
@@ -270,7 +270,7 @@ def _leftovers(slot: Slot) -> list[Task]:
 def _due(
     context: ServiceContext, task_plan: TaskPlan, slot: Slot, task: Task
 ) -> dt.datetime | None:
-    """Return the time at which `task` may start in any case, or None if it may start now."""
+    """Return until when `task` waits unless something changes, or None if it may start now."""
     times = [_delayed_until(context, task)]
     for old in _leftovers(slot):
         # The stop was requested either in this pass, or by the task's last update.
@@ -289,5 +289,9 @@ def _stop_deadline(
     if node_is_down(node):
         return presumed_stop_time(context, slot, old)
     # A disconnected node gets the stop request only when it reconnects.
-    wait = max(stop_timeout(old), unheard_node_grace(context, node))
-    return unexpired_deadline(context.now, max(since, node.updated_at), wait)
+    since = max(since, node.updated_at)
+    if deadline := unexpired_deadline(context.now, since, stop_timeout(old)):
+        return deadline
+    grace_end = unexpired_deadline(context.now, since, unheard_node_grace(context, node))
+    # No event says that a silent node is back, and a loss grace may last for hours.
+    return grace_end and min(grace_end, context.now + STOP_LIMIT)

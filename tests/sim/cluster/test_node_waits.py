@@ -394,3 +394,16 @@ async def test_a_drain_does_not_wait_for_a_node_that_has_never_connected():
         await cluster.manager.store.update(lambda tx: tx.put(Node(id="joining")))
         await cluster.shoal("node update --availability drain m1")
         await cluster.until(lambda: not cluster.running("web"), 10)
+
+
+async def test_a_loss_grace_counts_while_a_hung_node_is_still_ready():
+    async with simulated_cluster(workers=1) as cluster:
+        cluster.registry.push("web:1", Program(stop_s=1000))
+        await create_on(cluster, "w1", "--loss-grace 1h")
+        await cluster.shoal("service update --detach --constraint-add node.role==manager web")
+        await asyncio.sleep(5)
+        cluster["w1"].freeze_daemon()  # so nothing kills the old task
+        await asyncio.sleep(70)
+        assert [process.machine.name for process in cluster.running("web")] == ["w1"]
+        await cluster.shoal("node drain w1")
+        await cluster.until(lambda: len(cluster.running("web")) == 2, 15)

@@ -1,12 +1,16 @@
 """Tests how long a service waits for a lost node, and which tasks stay when it returns."""
 
 import asyncio
+import datetime as dt
 
 import pytest
 
 from common.model import extension_labels
 from common.model.node import Availability, Node, NodeState
+from common.model.service import UpdateConfig
 from common.model.task import Task, TaskState
+from manager.orchestrator import restart
+from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan
 from tests.support import build
 from tests.support.fakes.fake_agents import running, until
 from tests.unit.manager.orchestrator.conftest import World
@@ -85,3 +89,26 @@ async def test_scaling_down_removes_the_task_of_a_lost_node_first(world: World, 
     await world.update(web, mode=build.service(replicas=1).spec.mode)
     await asyncio.sleep(10)
     assert world.services.task_counts()[web.id].running_tasks == 1
+
+
+@pytest.mark.parametrize("state", [NodeState.READY, NodeState.UNKNOWN])
+def test_a_task_that_cannot_be_killed_gets_no_loss_grace_once_its_node_answers(
+    state: NodeState,
+) -> None:
+    stop_first = UpdateConfig(order="stop-first")
+    web = build.service(update=stop_first, labels={extension_labels.LOSS_GRACE: "1h"})
+    old = build.task(web, id="old", node="n1", state=TaskState.RUNNING, desired=TaskState.SHUTDOWN)
+    new = build.task(web, id="new", node="n2", state=TaskState.READY, desired=TaskState.READY)
+
+    def plan(now: dt.datetime, state: NodeState, silent: dict[str, set[str]]) -> TaskPlan:
+        nodes = {"n1": build.node("n1", state=state), "n2": build.node("n2")}
+        context = ServiceContext(web, nodes.get, now, str, silent_nodes=lambda: silent)
+        task_plan = TaskPlan([old, new])
+        restart.start_delayed_tasks(context, task_plan, start_first=False)
+        return task_plan
+
+    now = old.updated_at + restart.STOP_LIMIT
+    waiting = plan(now, state, {"n1": set()})
+    assert not waiting.changed
+    assert waiting.wake_at == now + restart.STOP_LIMIT
+    assert plan(waiting.wake_at, NodeState.READY, {}).changed.keys() == {"new"}
