@@ -80,10 +80,12 @@ def explain_stuck_update(
 
 
 def node_wait_problems(service: Service) -> Iterator[Problem]:
-    """Yield a warning for an update that waits for a node."""
+    """Yield a warning for an update that waits for a silent node, or for one of its replicas."""
     status = service.update_status
     if status is not None and is_in_progress(service) and status.reason in NODE_WAITS:
-        text = "its update waits for a node"
+        # NODE_DOWN also stands for a replica that restarts on a node that is up again.
+        awaited = "a node" if status.reason is Reason.NODE_SILENT else "a replica"
+        text = f"its update waits for {awaited}"
         remedy = "wait: the update goes on by itself"
         yield Problem.for_service(service, text, remedy, (status.message,), "warning")
 

@@ -407,3 +407,18 @@ async def test_a_loss_grace_counts_while_a_hung_node_is_still_ready():
         assert [process.machine.name for process in cluster.running("web")] == ["w1"]
         await cluster.shoal("node drain w1")
         await cluster.until(lambda: len(cluster.running("web")) == 2, 15)
+
+
+async def test_why_blames_no_node_while_a_replica_starts_again():
+    async with simulated_cluster(workers=1) as cluster:
+        cluster.registry.push("web:1", Program(boot_s=10))
+        check = "--health-cmd true --health-interval 2s --health-start-period 60s"
+        await cluster.shoal(f"{CREATE} --replicas 2 {check} web:1")
+        cluster["w1"].power_off()
+        await cluster["w1"].start()
+        await asyncio.sleep(2)
+        await cluster.shoal("service update --detach --constraint-add node.role==worker web")
+        await asyncio.sleep(1)
+        output = (await cluster.attempt("why web")).output
+        assert "which node w1 is starting again" in output
+        assert "waits for a node" not in output
