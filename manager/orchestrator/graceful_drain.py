@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from common.model.node import Availability, Node, NodeState
+from common.model.node import Availability, Node
 from common.model.service import Service
 from common.model.sidecars import owner_key
 from common.model.task import Task, TaskState
@@ -213,9 +213,8 @@ def can_start(view: View, service: Service, task: Task) -> bool:
 def _awaits_unheard_node(view: View, task: Task) -> bool:
     """Whether a node that may take `task` has yet to connect to a new leader, or to go down."""
     return any(
-        node.status.state is NodeState.UNKNOWN
-        and node.status.addr  # one that has never connected may stay unknown for good
+        node.status.addr  # one that has never connected may stay unknown for good
         and node.spec.availability is Availability.ACTIVE
         and not unmet_constraints(node, task.spec)
-        for node in view.all(Node)
+        for node in view.find(Node, is_unknown=True)
     )
