@@ -61,6 +61,7 @@ class Simulation:
         self._version = view.version
         self._now = now
         self._until = now + HORIZON
+        self._changed_at = now
         self._ends = time.monotonic() + DEADLINE_S
         # The orchestrator gets only events about simulated changes. So updates of other services
         # that are in progress are not simulated.
@@ -92,6 +93,7 @@ class Simulation:
         self._tables, self._version = tx.fork(), self._version + 1
         tx.set_commit_index(self._version)
         for event in tx.events:
+            self._changed_at = self._now
             if isinstance(event.object, Task):
                 self._tasks[event.object.id] = None
                 self.services[event.object.service_id] = None
@@ -159,7 +161,7 @@ class Simulation:
         return len(self._tasks) > before
 
     def _advance_clock(self) -> bool:
-        """Set the simulated clock to the earliest `wake_at` of the loops.
+        """Advance the simulated clock at least to the earliest `wake_at` of the loops.
 
         Return False if no loop has a `wake_at`, or if all are after the end of the simulation.
         """
@@ -167,7 +169,10 @@ class Simulation:
         moment = min(moments, default=None)
         if moment is None or moment > self._until:
             return False
-        self._now = max(moment, self._now)
+        # A loop may poll for something that never happens here, such as the return of a node. So
+        # the steps grow while nothing changes.
+        unchanged_for = self._now - self._changed_at
+        self._now = min(max(moment, self._now + unchanged_for), self._until)
         return True
 
 

@@ -422,3 +422,14 @@ async def test_why_blames_no_node_while_a_replica_starts_again():
         output = (await cluster.attempt("why web")).output
         assert "which node w1 is starting again" in output
         assert "waits for a node" not in output
+
+
+async def test_a_drain_that_waits_for_an_unheard_node_still_warns_of_its_effect():
+    async with simulated_cluster(workers=1) as cluster:
+        await create_on(cluster, "m1", "--update-order start-first")
+        cluster["w1"].cut_off()
+        cluster["m1"].kill_daemon()
+        await cluster["m1"].start()
+        await asyncio.sleep(4)
+        result = await cluster.shoal("node drain m1")
+        assert "web: a task will not run" in result.output
