@@ -81,14 +81,12 @@ lab-down: setup ## remove the cluster of `make lab`
 
 ##@ Before a merge or a release
 
-# The upgrade runs alone, because each daemon has to be back within the time that docs/upgrading.md names.
 UPGRADE_TESTS := tests/upgrade/test_documented_order.py
 
 .PHONY: test-rest
 test-rest: ## what CI runs after `make test`: simulations, slow unit tests, the kernel, labs and an upgrade (root)
 	@./tests/support/install/packages.sh test
 	@$(MAKE) --jobs --keep-going --output-sync sim-tests real-time-tests
-	$(PYTEST) $(UPGRADE_TESTS)
 
 .PHONY: behaviour-diff
 behaviour-diff: setup ## print what has become worse since a commit: make behaviour-diff BASE=main, also SEEDS=100
@@ -127,8 +125,10 @@ quick-tests: setup
 	$(PYTEST) -m 'not extra_programs' $(MAIN_TESTS)
 	$(PYTEST) -n auto --dist worksteal -m 'not ($(SLOW_UNIT_TESTS) or release_check)' tests/unit
 
+# The upgrade runs after the labs, because each daemon has to be back within the time that docs/upgrading.md names.
 real-time-tests: setup test-programs conda-programs
 	@$(MAKE) --keep-going slow-tests root-tests
+	$(PYTEST) $(UPGRADE_TESTS)
 
 root-tests:
 	@$(MAKE) --jobs=1 --keep-going --output-sync=none ARGS="$(LAB_CASES_OF_CI)" kernel-tests lab-tests
