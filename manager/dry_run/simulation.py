@@ -24,6 +24,7 @@ from manager.control.loop import Loop
 from manager.deployments.compose_rules import ComposeRules
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.dependencies import runs_to_completion
+from manager.orchestrator.node_waits import is_restarting
 from manager.orchestrator.orchestrator import Orchestrator
 from manager.orchestrator.reconcile_state import should_run
 from manager.orchestrator.volume_home_reconciler import VolumeHomeReconciler
@@ -31,6 +32,7 @@ from manager.scheduler.resource_reports import ResourceReports
 from manager.scheduler.scheduler import Scheduler
 from manager.specs import defaults
 from manager.store.change import PROVISIONAL, Event
+from manager.store.tables import Tables
 from manager.store.view import Tx, View
 
 ROUNDS_MAX = 5000
@@ -57,7 +59,7 @@ class Simulation:
         reports: ResourceReports,
     ) -> None:
         self._stop = stop
-        self._tables = view.fork()
+        self._tables = _without_restarts(view, now)
         self._version = view.version
         self._now = now
         self._until = now + HORIZON
@@ -174,6 +176,16 @@ class Simulation:
         unchanged_for = self._now - self._changed_at
         self._now = min(max(moment, self._now + unchanged_for), self._until)
         return True
+
+
+def _without_restarts(view: View, now: dt.datetime) -> Tables:
+    """Return a copy in which nodes have finished starting their tasks again after a reboot."""
+    tx = Tx(view.fork(), view.version, now, PROVISIONAL + 1)
+    for task in filter(is_restarting, view.all(Task)):
+        tx.put(replace(task, status=replace(task.status, reason_code="")))
+    tables = tx.fork()
+    tx.set_commit_index(view.version)
+    return tables
 
 
 def _too_long() -> Unavailable:

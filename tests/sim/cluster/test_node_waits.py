@@ -433,3 +433,17 @@ async def test_a_drain_that_waits_for_an_unheard_node_still_warns_of_its_effect(
         await asyncio.sleep(4)
         result = await cluster.shoal("node drain m1")
         assert "web: a task will not run" in result.output
+
+
+async def test_the_plan_of_a_drain_is_the_same_while_another_replica_starts_again():
+    async with simulated_cluster(workers=2) as cluster:
+        cluster.registry.push("web:1", Program(boot_s=30))
+        check = "--health-cmd true --health-interval 2s --health-start-period 60s"
+        places = "--constraint node.role==worker --replicas-max-per-node 1"
+        await cluster.shoal(f"{CREATE} --replicas 2 {places} {check} web:1")
+        before = (await cluster.attempt("node drain --dry-run w2")).output
+        assert "no suitable node" in before
+        cluster["w1"].power_off()
+        await cluster["w1"].start()
+        await asyncio.sleep(2)
+        assert (await cluster.attempt("node drain --dry-run w2")).output == before
