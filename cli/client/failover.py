@@ -137,7 +137,7 @@ def with_standbys(client: Client, standbys: Sequence[Client]) -> Iterator[None]:
 
 def _first_with_leader(clients: Sequence[Client]) -> Client | None:
     found, said = _first(clients)
-    return None if found is None or said[found.host] == _NO_LEADER else found
+    return None if found is None or said.get(found.host) == _NO_LEADER else found
 
 
 def _first(clients: Sequence[Client]) -> tuple[Client | None, dict[str, str]]:
@@ -170,7 +170,7 @@ def _first(clients: Sequence[Client]) -> tuple[Client | None, dict[str, str]]:
                 return client, said
             waiting.remove(client)
             said[client.host] = trouble
-    return next((one for one in clients if said[one.host] == _NO_LEADER), None), said
+    return next((one for one in clients if said.get(one.host) == _NO_LEADER), None), said
 
 
 def _ping(client: Client) -> str:

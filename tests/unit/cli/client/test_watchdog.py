@@ -177,6 +177,11 @@ def test_an_upgrade_waits_for_a_silent_manager_while_no_other_has_a_leader(daemo
         assert host.result() == first.host
 
 
+def test_a_standby_may_itself_change_to_another_host(daemons, tmp_path):
+    standby = failover.FailoverClient([f"unix://{tmp_path}/none", daemons[1].host], len, None, "-H")
+    assert failover._first_with_leader([standby]) is standby
+
+
 def test_a_tls_handshake_with_a_frozen_daemon_is_aborted(monkeypatch):
     monkeypatch.setattr(watchdog, "SILENCE_S", 60)
     with socket.create_server(("127.0.0.1", 0)) as listener:
