@@ -142,6 +142,17 @@ class Simulation:
 
         self.apply_change(change)
 
+    def finish_starts(self, ids: Iterable[str]) -> None:
+        """Let the tasks of these services run that are starting now, and report no error."""
+
+        def change(tx: Tx) -> None:
+            for task in (task for id in sorted(ids) for task in tx.find(Task, service_id=id)):
+                is_starting = task.status.state < TaskState.RUNNING and not task.status.err
+                if is_starting and _next(tx, task) is TaskState.RUNNING:
+                    tx.put(replace(task, status=replace(task.status, state=TaskState.RUNNING)))
+
+        self.apply_change(change)
+
     def _due(self, loop: Loop) -> bool:
         return loop.wake_at is not None and loop.wake_at <= self._now
 

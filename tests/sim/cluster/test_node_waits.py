@@ -435,7 +435,8 @@ async def test_a_drain_that_waits_for_an_unheard_node_still_warns_of_its_effect(
         assert "web: a task will not run" in result.output
 
 
-async def test_the_plan_of_a_drain_is_the_same_while_another_replica_starts_again():
+@pytest.mark.parametrize("cause", ["reboot", "crash"])
+async def test_the_plan_of_a_drain_is_the_same_while_another_replica_starts_again(cause):
     async with simulated_cluster(workers=2) as cluster:
         cluster.registry.push("web:1", Program(boot_s=30))
         check = "--health-cmd true --health-interval 2s --health-start-period 60s"
@@ -443,7 +444,11 @@ async def test_the_plan_of_a_drain_is_the_same_while_another_replica_starts_agai
         await cluster.shoal(f"{CREATE} --replicas 2 {places} {check} web:1")
         before = (await cluster.attempt("node drain --dry-run w2")).output
         assert "no suitable node" in before
-        cluster["w1"].power_off()
-        await cluster["w1"].start()
-        await asyncio.sleep(2)
+        if cause == "reboot":
+            cluster["w1"].power_off()
+            await cluster["w1"].start()
+            await asyncio.sleep(2)
+        else:
+            next(one for one in cluster.running("web") if one.machine.name == "w1").exit(1)
+            await asyncio.sleep(10)
         assert (await cluster.attempt("node drain --dry-run w2")).output == before
