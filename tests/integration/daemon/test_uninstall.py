@@ -15,6 +15,10 @@ from tests.support.lab.docker_cli import Docker
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(120)]
 BOX = "box:1"
+CREATE_WEB = (
+    *("service", "create", "--name=web", "--network=app", "--publish=80", "--no-resolve-image"),
+    *("--update-monitor=1s", "--stop-grace-period=1s", BOX, "sleep", "99"),
+)
 
 
 @pytest.fixture
@@ -36,7 +40,7 @@ def shoal(cluster: Cluster, source: Path, tmp_path: Path) -> Iterator[Docker]:
     options = ("-o", "type=none", "-o", "o=bind", "-o", f"device={source}")
     shoal("volume", "create", *options, "data")
     run = ("run", "-d", "--name", "db", "-p", "8080:80", "-v", "data:/data", "-v", f"{source}:/b")
-    shoal(*run, BOX, "sh", "-c", "echo rows >/data/table; exec sleep 1000")
+    shoal(*run, "--stop-timeout=1", BOX, "sh", "-c", "echo rows >/data/table; exec sleep 1000")
     yield shoal
     machine.kill()  # the end of the machine also removes its mounts
     shutil.rmtree(machine.state_dir, ignore_errors=True)
@@ -79,9 +83,8 @@ def test_uninstall_with_kept_data_leaves_nothing_in_the_kernel(
     machine = cluster.machines[0]
     cluster.init(machine)
     shoal("network", "create", "app")
-    service = ("service", "create", "--name", "web", "--network", "app", "-p", "80")
-    shoal(*service, BOX, "sleep", "99")
-    shoal("run", "-d", "--name", "again", "--restart", "always", BOX, "sleep", "99")
+    shoal(*CREATE_WEB)
+    shoal("run", "-d", "--name=again", "--restart=always", "--stop-timeout=1", BOX, "sleep", "99")
     machine.stop_daemon()
     settings = _installed(machine)
     command = (shoal.program, "uninstall", "--config", str(settings), "--keep-data")
@@ -107,7 +110,7 @@ def test_uninstall_removes_all_except_data_outside_shoals_directories(
     machine = cluster.machines[0]
     cluster.init(machine)
     shoal("network", "create", "app")
-    shoal("service", "create", "--name", "web", "--network", "app", "-p", "80", BOX, "sleep", "99")
+    shoal(*CREATE_WEB)
     shoal("volume", "create", "kept")
     settings = _installed(machine)
 
