@@ -15,6 +15,7 @@ from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.machine import Machine
 from tests.integration.machine_network import change_address
+from tests.support.ci_sample import first_in_ci
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 SETTINGS = {"hostname": ""}
@@ -83,7 +84,7 @@ def test_a_worker_gets_another_address_and_name_while_it_runs(lab: Cluster) -> N
     wait_until(lambda: listeners(worker) == [f"{worker.ip}:2377"], "its listener moves", WAIT_S)
 
 
-@pytest.mark.parametrize("number", [0, 1], ids=["manager", "worker"])
+@pytest.mark.parametrize("number", first_in_ci(0, 1), ids=["manager", "worker"])
 def test_a_clone_stays_out_and_both_machines_say_so(lab: Cluster, number: int) -> None:
     original, copy = lab.machines[number], lab.machines[2]
     clone(original, copy)

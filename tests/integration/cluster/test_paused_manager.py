@@ -48,7 +48,11 @@ def has(machine: Machine, name: str) -> bool:
 
 @pytest.mark.parametrize(
     ("count", "which", "number"),
-    [(3, 2, errno.ENOSPC), (3, 0, errno.EDQUOT), (1, 0, errno.ENOSPC)],
+    [
+        pytest.param(3, 2, errno.ENOSPC, marks=pytest.mark.release_check),
+        (3, 0, errno.EDQUOT),
+        (1, 0, errno.ENOSPC),
+    ],
     ids=["follower", "leader", "alone"],
 )
 async def test_a_manager_pauses_while_its_disk_is_full(

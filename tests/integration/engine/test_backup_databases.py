@@ -15,12 +15,13 @@ from tests.support.backups import databases
 from tests.support.backups.databases import BACKUPS, DATABASES, NOBODY, PAUSE_S, SYSTEM
 from tests.support.fakes.fake_node import engine_node
 from tests.support.inside import begin
+from tests.support.lab.matrices import split_cases
 from worker.backups.staging import stage_volumes
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(60 + 30 * BACKUPS)]
 
 
-@pytest.mark.parametrize("program", DATABASES)
+@pytest.mark.parametrize("program", split_cases(DATABASES, in_ci=DATABASES.keys() - {"mariadbd"}))
 async def test_each_copy_starts_and_has_all_acknowledged_writes(
     tmp_path: Path, program: str
 ) -> None:

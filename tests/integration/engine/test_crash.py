@@ -3,6 +3,7 @@
 Afterwards, no container may be lost, and nothing of a removed one may be left.
 
 SHOAL_CRASH_OPERATIONS is the total number of operations to start (default: 200).
+CI runs the first quarter.
 """
 
 import asyncio
@@ -19,6 +20,7 @@ import pytest
 
 from common.errors import ShoalError
 from common.model.container import ContainerCreate, HostConfig
+from tests.support.ci_sample import first_in_ci
 from tests.support.fakes.fake_node import EngineNode
 from worker.engine.config.container_update import ContainerUpdate
 from worker.engine.engine import Engine
@@ -197,9 +199,12 @@ def mounted(base: Path) -> list[str]:
     return [line for line in lines if str(base) in line]
 
 
-async def test_no_container_is_lost_when_the_daemon_is_killed(tmp_path: Path) -> None:
+@pytest.mark.parametrize("operations", first_in_ci(OPERATIONS // 4, OPERATIONS))
+async def test_no_container_is_lost_when_the_daemon_is_killed(
+    tmp_path: Path, operations: int
+) -> None:
     rng, group, begun, number = random.Random(SEED), f"shoal-crash-{os.getpid()}", 0, 0
-    while begun < OPERATIONS:
+    while begun < operations:
         number += 1
         story = await interrupted(tmp_path, group, number, rng.uniform(0.0, 0.6))
         begun += story.begun

@@ -272,7 +272,7 @@ async def test_nobody_is_stopped_where_no_data_needs_the_disk(disk: SmallDisk) -
 
 @pytest.mark.parametrize(
     ("goes_on", "is_late"),
-    [(True, True), (False, True), (False, False)],
+    [(True, True), (False, True), pytest.param(False, False, marks=pytest.mark.release_check)],
     ids=["runaway", "the host writes after a dump", "the app overwrites, and there is time"],
 )
 async def test_a_stop_does_not_wait_for_a_scan_that_stalls(

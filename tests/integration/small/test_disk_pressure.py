@@ -156,7 +156,7 @@ def filler(node: Machine) -> Iterator[str]:
 @pytest.mark.parametrize(
     "script",
     [
-        "echo began; fill-disk /tmp/export.csv 60",
+        pytest.param("echo began; fill-disk /tmp/export.csv 60", marks=pytest.mark.release_check),
         "exec 3>/tmp/a; rm /tmp/a; while head -c 1000000 /dev/zero >&3; do usleep 15000; done",
     ],
     ids=["own files", "file without a name"],
