@@ -10,6 +10,7 @@ from tests.support.lab.hidden_files import laptop_directory
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 
 
+@pytest.mark.release_check
 def test_a_partition_leaves_one_writer_and_the_newer_rows_come_back(cluster: Cluster) -> None:
     laptop_directory(cluster).mkdir(parents=True)
     create_cheap_repository(cluster.directory / "repository", laptop_directory(cluster) / "kit")

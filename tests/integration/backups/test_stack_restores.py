@@ -67,6 +67,18 @@ def test_a_file_and_a_stack_come_back(cluster, shoal, tmp_path):
     for action in ("copy-from", "restore-path"):
         search = "audit", "--stack=shop", f"--action={action}"
         wait_until(lambda s=search: "Version: 20" in shoal(*s), f"the record of {action}", 30)
+
+
+def test_a_service_of_a_lost_node_is_recovered(cluster, shoal):
+    """The stack and its backup are those of the test above."""
+    first, home = cluster.machines
+    home.kill()
+    wait_until(lambda: first.api.get("/nodes/m2")["Status"]["State"] == "down", "m2 is down", 90)
+    said = shoal("node", "recover", "--yes", "--machine-is-off", "m2")
+    assert "The services of m2 run again." in said
+    assert (first.state_dir / "volumes/shop_m2/_data/other").read_text() == "saved"
+    home.start_daemon()
+    cluster.wait_ready(2)
     shoal("backup", "disable")
     shoal("service", "rm", "shop_db", "shop_web")
 

@@ -210,6 +210,7 @@ async def test_a_node_can_renew_its_old_certificate_until_the_new_one_is_saved(
         assert (node.certificate_digest, node.certificate_before) == (held(), "")
 
 
+@pytest.mark.release_check
 async def test_a_demoted_leader_hands_over_to_another_manager(tmp_path: Path) -> None:
     async with machines(tmp_path, 3) as made:
         await form_cluster(made)
@@ -569,6 +570,7 @@ async def test_all_nodes_learn_the_new_addresses_of_managers(
         await until("writes go on", lambda: voters(leader) == 4)
 
 
+@pytest.mark.release_check
 async def test_a_manager_that_listens_on_another_port_is_found_there(tmp_path: Path) -> None:
     """A manager can use another port, for example because another program has taken the old one."""
     async with machines(tmp_path, 3) as made:

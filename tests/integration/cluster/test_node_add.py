@@ -238,6 +238,11 @@ def test_the_console_works_by_ssh(cluster: Cluster, laptop: Laptop) -> None:
     assert "Traceback" not in said
 
 
+def test_the_next_manager_of_a_list_is_used(laptop: Laptop) -> None:
+    hosts = "-H", f"ssh://root@{M1}:23,ssh://root@{M1}"
+    assert f"Warning: using ssh://root@{M1}," in laptop.shoal(*hosts, "node", "ls")
+
+
 def test_a_firewall_is_opened_only_after_a_yes(cluster: Cluster, laptop: Laptop) -> None:
     machine = cluster.machine("m4")
     machine.exec("sh", "-c", "echo ENABLED=yes >/etc/ufw/ufw.conf; echo '#' >/etc/ufw/user.rules")

@@ -23,6 +23,7 @@ services:
 """
 
 
+@pytest.mark.release_check
 def test_waits_end_with_their_manager_and_the_next_one_is_used(cluster: Cluster) -> None:
     cluster.prepare(3)
     laptop = Laptop(cluster)

@@ -132,6 +132,7 @@ def test_the_stages_of_a_build_share_one_limit_that_its_error_names(machine, tmp
     assert bystanders_are_whole(machine)
 
 
+@pytest.mark.release_check
 def test_a_deployment_whose_build_runs_out_of_memory_changes_nothing(machine, tmp_path: Path):
     (tmp_path / "Dockerfile").write_text(f"FROM {greedy.NAME}\nRUN eat-memory 2000\n")
     file = tmp_path / "compose.yaml"
@@ -153,6 +154,7 @@ def test_a_task_that_the_node_has_no_room_for_says_so(machine):
     assert bystanders_are_whole(machine)
 
 
+@pytest.mark.release_check
 def test_a_preview_that_calls_itself_stateful_is_killed_like_any_task(machine, tmp_path: Path):
     service = {"image": greedy.NAME, "command": "eat-memory 2000 1 100", "restart": "no"}
     service["deploy"] = {"labels": {"shoal.stateful": "on"}}

@@ -72,6 +72,7 @@ def assert_site_runs(cluster, machine, release):
     assert "shortage: node-memory" not in machine.log_tail(1000)
 
 
+@pytest.mark.release_check
 def test_a_reservation_does_not_wait_for_memory_that_others_only_use(cluster, machine):
     flags = "--no-resolve-image", "--stop-grace-period", "1s", "--reserve-memory", "600M"
     assert shoal(cluster, "service", "create", "--name", "idle", *flags, "greedy:1").returncode == 0
@@ -86,6 +87,7 @@ def test_the_old_task_stops_first_and_the_command_says_so(cluster, machine):
     assert_site_runs(cluster, machine, 2)
 
 
+@pytest.mark.release_check
 def test_the_old_release_comes_back_if_the_new_one_fails(cluster, machine):
     done = deploy(cluster, 3, script="exit 1")
     assert done.returncode == 1

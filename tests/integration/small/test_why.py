@@ -65,6 +65,7 @@ def test_killed_children_are_named_with_a_limit_that_spares_the_node(machine):
     machine.api.delete("/services/app")
 
 
+@pytest.mark.release_check
 def test_a_runaway_file_is_named_with_its_writer(machine):
     create(machine, "export", "exec fill-disk /tmp/export.csv 100")
     wait_for_problem(machine, "ran short of disk space")

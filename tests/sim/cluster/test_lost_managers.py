@@ -146,3 +146,46 @@ async def test_all_nodes_find_a_majority_of_managers_at_new_ports():
             lambda: all(known_to(each) == expected for each in cluster.machines), 60
         )
         assert {member.address for member in cluster.manager.raft.status.members} == expected
+
+
+async def test_a_forced_cluster_keeps_its_containers_and_takes_new_managers():
+    force = "swarm init --force-new-cluster"
+    async with simulated_cluster(managers=3) as cluster:
+        await cluster.shoal("service create --name web --replicas 3 web:1")
+        assert "has a leader" in await output_of(cluster, f"{force} --dry-run", code=1)
+        token = await output_of(cluster, "swarm join-token --quiet manager")
+        [survivor] = cluster["m1"].shim.processes.values()
+        cluster["m2"].power_off()
+        cluster["m3"].power_off()
+        assert "1 service" in await output_of(cluster, f"{force} --dry-run")
+        assert "no leader" in await output_of(cluster, "node ls")
+
+        await cluster.shoal(force)
+        assert await output_of(cluster, "swarm join-token --quiet manager") == token
+        await cluster.until(lambda: len(cluster.running("web")) == 3, 90)
+        assert survivor.is_running
+        await cluster["m2"].start()
+        await cluster.until(lambda: node_names(cluster) == {"m1", "m2"}, 60)
+        await cluster.until(lambda: not cluster["m2"].manager, 60)
+        await cluster.shoal("node promote m2")
+        await cluster.until(lambda: managers(cluster) == {"m1", "m2"}, 90)
+
+
+async def test_a_follower_at_another_port_is_found_there():
+    async with simulated_cluster(managers=3) as cluster:
+        moving = cluster["m2"]
+        await moving.stop_daemon()
+        moving.config = replace(moving.config, listen_addr="0.0.0.0:2378")
+        await moving.start()
+        await asyncio.sleep(20)
+        for machine in cluster.machines:
+            addresses = {member.address for member in machine.manager.raft.status.members}
+            assert f"{moving.address}:2378" in addresses
+
+
+async def test_a_demoted_leader_hands_over():
+    async with simulated_cluster(managers=2) as cluster:
+        await cluster.shoal("node demote m1")
+        await asyncio.sleep(10)
+        assert (cluster.leader.name, managers(cluster)) == ("m2", {"m2"})
+        assert not cluster["m1"].manager

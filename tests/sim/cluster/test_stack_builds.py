@@ -3,6 +3,7 @@
 import asyncio
 import collections
 import contextlib
+import dataclasses
 import io
 import itertools
 import os
@@ -308,3 +309,13 @@ async def test_a_leader_may_be_missing_at_any_request_of_a_deployment(monkeypatc
         assert project.template().container_spec.env == ("WORD=second",)
         await cluster.shoal("stack rollback --to=1 shop")
         assert project.template().container_spec.env == ("WORD=first",)
+
+
+async def test_a_deployment_whose_build_is_killed_says_why_and_changes_nothing():
+    def kill_step(process):
+        process.program = dataclasses.replace(JOB, exit_code=137)
+
+    async with new_project(ONE_STAGE) as project:
+        project.cluster.on_start = kill_step
+        assert "non-zero code: 137" in await project.deploy(code=1)
+        assert not services(project.cluster)

@@ -359,3 +359,24 @@ async def test_a_drain_back_to_older_files_warns_too(image, writes_again):
         is_redis = image == "redis:7"
         assert ("s_app-data stays on m1" in output) == (writes_again or is_redis)
         assert ("older files" in output) != is_redis
+
+
+async def test_a_partition_leaves_one_writer_and_keeps_the_newer_rows(monkeypatch):
+    service = {"image": "plain:1", "volumes": ["files:/files"]}
+    async with deployed_on_worker(service, volumes=["files"]) as cluster:
+        await enable_backups(cluster, monkeypatch)
+        old = app(cluster)
+        old.write("/files/rows", "saved")
+        await cluster.shoal("backup run s")
+        old.write("/files/rows", "newer")
+        rows = old.path("/files/rows")
+        cluster["w1"].cut_off()
+        await asyncio.sleep(60)
+        assert "shoal node recover w1" in await why(cluster)
+        await cluster.shoal("node recover --yes --machine-is-off w1")
+        await cluster.until(lambda: "m1" in nodes_of(cluster))
+        assert "w1 may have newer files" in await why(cluster)
+
+        cluster["w1"].reconnect()
+        await cluster.until(lambda: nodes_of(cluster) == ["m1"], 60)
+        assert (app(cluster).read("/files/rows"), rows.read_text()) == ("saved", "newer")
