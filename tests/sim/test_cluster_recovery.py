@@ -243,6 +243,7 @@ async def test_bind_mounts_wait_and_volumes_of_each_node_are_named() -> None:
         assert any("its own files" in line and "spool" in line for line in world.said)
 
 
+@pytest.mark.release_check
 async def test_a_long_restore_does_not_roll_an_update_back() -> None:
     async with three_databases() as world:
         slow = UpdateConfig(delay=3600 * 10**9, failure_action="rollback")

@@ -134,6 +134,7 @@ def took_s(deployment):
     return (deployment.finished_at - deployment.created_at).total_seconds()
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("seed", range(SEEDS))
 async def test_a_release_fails_exactly_if_its_crashes_repeat(site, seed):
     rng = random.Random(seed)
@@ -243,6 +244,7 @@ async def test_a_program_may_end_with_0_again_and_again(site, boots_s, ends_s):
     assert (await site.cluster.ended(2)).state == "succeeded"
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("condition", ["on-failure", "none"])
 @pytest.mark.parametrize(
     ("order", "boots_s", "ends_s"),
@@ -260,6 +262,7 @@ async def test_a_worker_that_now_ends_with_0_is_unverified(site, order, conditio
     assert (await site.deploy(3, ending, **spec)).verdict == "ready"
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("ends_s", [1, 12])
 async def test_an_old_crash_loop_fails_only_a_deployment_that_changes_nothing_else(site, ends_s):
     await site.deploy(1, worker(ends_s, ends_s))
@@ -270,6 +273,7 @@ async def test_an_old_crash_loop_fails_only_a_deployment_that_changes_nothing_el
     assert (await site.deploy(1, other=2)).verdict != "ready"
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("restart", [None, RestartPolicy(condition="none")])
 @pytest.mark.parametrize("has_leader", [True, False])
 async def test_crashes_after_the_end_mark_the_release_and_alert(site, restart, has_leader):
@@ -327,6 +331,7 @@ async def test_a_rollback_skips_a_release_that_failed_later_only_when_it_is_told
     assert site.problems() == []
 
 
+@pytest.mark.release_check
 async def test_the_release_before_many_that_failed_later_is_kept(site):
     await site.deploy(1)
     for version in range(2, history.KEPT + 4):
@@ -336,6 +341,7 @@ async def test_the_release_before_many_that_failed_later_is_kept(site):
     assert problem.remedy.endswith("--to 1 s")
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("pause_s", [0, 900])
 async def test_a_pause_of_the_database_does_not_change_the_way_back(site, pause_s):
     """A paused database leaves no incident."""
@@ -348,6 +354,7 @@ async def test_a_pause_of_the_database_does_not_change_the_way_back(site, pause_
     assert site.cluster.serving("jobs") == ["jobs:2"]
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("has_new_leader", [False, True])
 async def test_a_release_that_runs_well_again_is_no_longer_blamed(site, has_new_leader):
     await site.deploy(1)
@@ -382,6 +389,7 @@ async def test_an_unverified_release_is_blamed_and_keeps_its_doubt(site):
     assert (await site.cluster.ended(2)).verdict == "unverified"
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("is_dependency", [True, False])
 @pytest.mark.parametrize("is_bad", [False, True])
 async def test_only_crashes_that_no_dependency_explains_count(site, is_dependency, is_bad):
@@ -398,6 +406,7 @@ async def test_only_crashes_that_no_dependency_explains_count(site, is_dependenc
     assert site.states()[0] == ("failed" if is_bad else "succeeded")
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(("after_s", "state"), [(9, "succeeded"), (200, "failed")])
 async def test_a_cause_that_is_found_late_counts_if_it_began_in_time(site, after_s, state):
     """The database's node falls silent `after_s` into the third run, whose crash brings blame."""
@@ -415,6 +424,7 @@ async def test_a_cause_that_is_found_late_counts_if_it_began_in_time(site, after
     assert site.states() == [state]
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("is_bad", [False, True])
 async def test_crashes_while_the_database_was_unhealthy_do_not_count_afterwards(site, is_bad):
     site.check_database()
@@ -431,6 +441,7 @@ async def test_crashes_while_the_database_was_unhealthy_do_not_count_afterwards(
     assert site.states()[0] == ("failed" if is_bad else "succeeded")
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(("grower", "state"), [("s_db", "succeeded"), ("s_jobs", "failed")])
 async def test_kills_for_memory_count_only_if_the_release_has_taken_it(site, grower, state):
     await site.deploy(1)
@@ -474,6 +485,7 @@ async def test_after_a_rollback_that_failed_later_the_next_goes_further_back(sit
     assert (await site.cluster.roll_back()).rollback_to == 1
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("program", [worker(ends_s=30, times=2), worker(ends_s=400)])
 async def test_few_or_late_crashes_leave_a_release_good(site, program):
     await site.deploy(1, program)
@@ -495,6 +507,7 @@ async def serve(site, seconds, percent):
     return list(release_error_problems(ClusterSnapshot(view, LoopClock().now(), routes=readings)))
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("before", "after", "delay_s", "is_jump"),
     [
@@ -540,6 +553,7 @@ async def test_the_first_errors_after_a_release_are_a_warning_without_a_rollback
     assert await serve(site, 20, 0) == []
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("is_bad", [False, True])
 async def test_errors_while_the_database_is_down_are_not_the_releases(site, is_bad):
     await release_with_visitors(site, **{DEPENDS_ON: "db:started"})
@@ -562,6 +576,7 @@ async def test_errors_while_the_database_was_unhealthy_do_not_count_afterwards(s
     assert [problem.severity for problem in await serve(site, 90, 50)] == ["error"]
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("grower", ["s_db", "s_jobs"])
 async def test_a_release_that_takes_the_memory_of_its_database_is_not_excused(site, grower):
     await release_with_visitors(site, **{DEPENDS_ON: "db:started"})
@@ -711,6 +726,7 @@ async def test_the_next_release_marks_one_that_the_watcher_has_yet_to_see(site, 
     assert site.states() == ["succeeded", "failed", "succeeded"]
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(("ends_s", "is_blamed"), [(100, True), (700, False)])
 async def test_an_update_by_hand_that_crashes_after_its_watch_is_told_to_go_back(
     site, ends_s, is_blamed
@@ -723,6 +739,7 @@ async def test_an_update_by_hand_that_crashes_after_its_watch_is_told_to_go_back
     assert advised_rollbacks(site) == ({"shoal service rollback s_jobs"} if is_blamed else set())
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(("back_s", "is_over"), [(60, True), (None, False), (200, False)])
 async def test_crashes_are_over_when_the_database_is_back(site, back_s, is_over):
     start = LoopClock().now()
@@ -761,6 +778,7 @@ async def test_an_update_by_hand_that_found_no_task_to_replace_is_told_to_go_bac
     assert advised_rollbacks(site) == {"shoal service rollback s_jobs"}
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("ends_s", "is_late", "goes_back"), [(1, False, True), (12, False, True), (12, True, False)]
 )

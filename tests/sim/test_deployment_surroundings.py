@@ -35,6 +35,7 @@ __all__ = ["cluster", "web_follows_its_migration"]
 CI = Caller(name="ci", via="access", role=AccessRole.DEPLOY, stacks=("s",))
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("mode", ["ingress", "host"])
 @pytest.mark.parametrize("caller", [None, CI])
 async def test_a_rollback_takes_port_80_back_from_the_proxy(cluster, caller, mode):
@@ -96,6 +97,7 @@ async def test_a_role_cannot_replace_what_a_held_service_of_an_admin_will_get(cl
         await secrets.rotate("s_key", own)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("image", "ports", "is_started"),
     [("postgres", [], True), ("nginx", [PortConfig(target_port=80)], True), ("seed", [], False)],

@@ -45,6 +45,7 @@ from manager.deployments import history
 from manager.orchestrator.secret_versions import referenced_ids
 from manager.verdicts.progress import absent_node_warnings
 from tests.support import build
+from tests.support.ci_sample import first_in_ci
 from tests.support.cluster.registry import Program
 from tests.support.deployment_driver import (
     CRASHES,
@@ -85,11 +86,12 @@ def secrets_in_use(cluster, repository="web"):
     return [process.path("/run/secrets/key").read_bytes() for process in processes]
 
 
+@pytest.mark.parametrize("releases", first_in_ci(4, 13))
 @pytest.mark.parametrize("seed", range(SEEDS))
-async def test_the_outcome_is_true_whatever_fails_and_whoever_leads(cluster, seed):
+async def test_the_outcome_is_true_whatever_fails_and_whoever_leads(cluster, seed, releases):
     rng, good, db = random.Random(seed), 1, 1
     assert (await cluster.deploy(stack(1))).state == "succeeded"
-    for version in range(2, 15):
+    for version in range(2, 2 + releases):
         broken, goes_back = rng.choice(["", "", "migrate", "web"]), rng.random() < 0.4
         cluster.programs[f"{broken}:{version}"] = CRASHES
         cluster.job_s = rng.choice([0.01, 1, 40])
@@ -312,6 +314,7 @@ async def test_the_first_deployment_that_removes_a_secret_has_a_way_back(cluster
     assert [one.spec.data for one in cluster.store.view().find(Secret, name="s_old")] == [b"x"]
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("replicas", "commands", "expected"), [(None, 1, 5), (None, 2, 5), (2, 1, 2)]
 )
@@ -380,6 +383,7 @@ async def test_a_failed_migration_leaves_no_way_around_it(cluster):
     assert referenced_ids(web.spec) == {run}
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("replicas", [2, 0])
 async def test_after_a_failed_migration_tasks_get_a_new_secret_and_keep_their_code(
     cluster, replicas
@@ -512,6 +516,7 @@ ABSENCES = list(
 
 
 # Every seventh combination is enough to have each value once.
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("after_s", "absence", "update"), ABSENCES if IS_LONG_RUN else ABSENCES[1::7], ids=str
 )
@@ -575,6 +580,7 @@ async def test_a_replica_without_room_beside_its_files_fails_the_deployment(clus
     assert "has its volume data" in ended.error
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("how", ["drained", "down"])
 @pytest.mark.parametrize("condition", ["started", "healthy"])
 async def test_the_absent_home_of_an_unchanged_service(cluster, how, condition):
@@ -611,6 +617,7 @@ async def test_the_absent_home_of_an_unchanged_service(cluster, how, condition):
         assert images() == ["front:2"] * 3
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("before", "after"),
     [
@@ -701,6 +708,7 @@ async def test_a_new_service_with_the_image_of_a_failed_migration_waits_for_its_
     assert (await cluster.deploy(with_worker)).state == "succeeded"
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("blocked", ["s_migrate", "s_web"])
 async def test_a_failed_deployment_leaves_nothing_that_starts_later(cluster, blocked):
     def restrict(spec):

@@ -165,6 +165,7 @@ async def play(cluster, seed):
     return referee
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("seed", [*range(7), 22, 54, 235] if IS_LONG_RUN else [1, 54])
 async def test_planned_stops_keep_a_majority_and_a_good_spec_always_arrives(cluster, seed):
     assert (await play(cluster, seed)).faults == []

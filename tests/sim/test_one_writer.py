@@ -128,6 +128,7 @@ def old_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader_fence.VolumeFence, "put_task", lambda *_: None)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     "kind",
     [
@@ -192,6 +193,7 @@ async def test_a_task_that_is_no_longer_wanted_is_stopped(world: World, meanwhil
     assert len(world.cluster.started) == 1
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("older", [None, old_agents, old_leader])
 @pytest.mark.parametrize("global_", [False, True])
 async def test_a_task_that_was_updated_meanwhile_ends_before_its_successor_starts(
@@ -220,6 +222,7 @@ async def test_a_slot_has_one_writer_of_a_bind_mount(world: World) -> None:
     assert world.overlaps == []
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("older", [None, old_agents])
 @pytest.mark.parametrize("source", ["d-1", "d-{{.Task.Slot}}"])
 async def test_a_new_service_waits_for_the_container_of_a_removed_one(

@@ -57,6 +57,7 @@ def test_a_change_of_leader_brings_no_second_writer(line):
     assert outcome.has_settled
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("line", "module", "name", "bug", "kind"),
     [

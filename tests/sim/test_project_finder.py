@@ -177,6 +177,7 @@ def test_a_sequence_that_has_failed_keeps_the_rules(name):
     assert result.broken is None, "\n".join(result.log)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("seed", range(2))
 def test_a_random_sequence_keeps_the_rules(seed):
     result = run(sequence(seed))

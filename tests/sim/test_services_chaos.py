@@ -330,6 +330,7 @@ def _slots(tasks: list[Task], service: Service) -> list[str]:
     return found
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_each_slot_ends_with_one_running_task(seed: int) -> None:
     rng = random.Random(seed)

@@ -139,6 +139,7 @@ async def test_faults_of_up_to_ten_seconds_cost_nothing(
             await stays(rng.uniform(3, 6))
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("replicas", [1, 3])
 @pytest.mark.parametrize("away_s", [15, 21.5, 100])
 async def test_a_node_that_returns_before_the_successor_runs_keeps_its_task(
@@ -205,6 +206,7 @@ async def test_a_task_with_files_gives_way_once_its_successor_has_a_node(world: 
     may_start.set()
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("is_reached", [False, True])
 async def test_endpoints_go_when_the_successor_runs_and_no_node_reaches_them(
     world: World, is_reached: bool
@@ -270,6 +272,7 @@ async def test_a_node_that_shuts_down_is_not_awaited(world: World) -> None:
     may_start.set()
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("heartbeat_s", "grace", "wait_s"),
     [(1, "", 10), (1, "0s", 0), (1, "4s", 4), (1, "1m", 60), (0.5, "", 0), (2, "", 7), (5, "", 0)],

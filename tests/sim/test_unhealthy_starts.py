@@ -88,6 +88,7 @@ def problems(cluster):
     return [problem for problem in service_problems(snapshot) if problem.severity == "error"]
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("is_stateful", [True, False])
 async def test_the_deployment_fails_but_the_task_goes_on(cluster, is_stateful):
     spec = stack(2) if is_stateful else stack(2, "off", "pause")
@@ -120,6 +121,7 @@ async def test_an_app_with_a_volume_is_rolled_back_on_request(cluster, failure_a
     assert (task.spec.container_spec.image, task.status.state) == ("db:1", TaskState.RUNNING)
 
 
+@pytest.mark.release_check
 async def test_an_update_waits_out_a_long_start_period(cluster):
     task_id = await start_slowly(cluster, stack(2), Reason.AWAITING_HEALTH)
     await asyncio.sleep(1200)

@@ -153,6 +153,7 @@ async def test_a_crashing_dependency_ends_the_wait(cluster):
     assert (await cluster.verdict()).reason.startswith("db: a task failed")
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("names", [["web"], ["web", "api"]])
 async def test_a_slow_dependency_is_awaited(cluster, names):
     cluster.programs["checked"] = Program(boot_s=90)
@@ -306,6 +307,7 @@ async def test_a_cancelled_run_stays_so_if_the_scheduler_sees_it_first(cluster):
     ]
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("then", ["wait", "crash", "drain", "repeat"])
 async def test_a_release_that_failed_its_status_check_runs_only_if_repeated(cluster, then):
     await cluster.add_workers("w1")

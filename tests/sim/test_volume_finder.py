@@ -320,6 +320,7 @@ def test_a_known_case_keeps_the_promise(case: str) -> None:
     assert outcome.starts
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("seed", range(2))
 def test_a_drawn_sequence_keeps_the_promise(seed: int) -> None:
     broken = run(sequence(seed)).broken

@@ -193,6 +193,7 @@ class Chaos:
         return len(running) == 1 and self.disk.attached == self.disk.mounted == {*running}
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_a_volume_is_never_on_two_nodes_or_deleted_too_early(
     monkeypatch: pytest.MonkeyPatch, seed: int

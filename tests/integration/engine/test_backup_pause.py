@@ -230,6 +230,7 @@ async def doomed(base: str, root: str, group: str, limit_s: str, number: str) ->
     await engine.close()
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(("number", "limit_s"), [(signal.SIGKILL, 500), (signal.SIGSTOP, 2)])
 async def test_the_pause_ends_without_the_daemon(
     node: EngineNode, tmp_path: Path, number: int, limit_s: float

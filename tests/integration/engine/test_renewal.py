@@ -77,6 +77,7 @@ async def read(stream: object, until: bytes) -> bytes:
     return found
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("runtime", RUNTIMES)
 @pytest.mark.parametrize("tty", [False, True], ids=["pipe", "terminal"])
 async def test_an_attached_client_stays_connected_during_upgrades(

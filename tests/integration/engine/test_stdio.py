@@ -122,6 +122,7 @@ async def test_a_failed_exec_reports_the_reason_and_exit_code(engine: Engine) ->
         assert engine.execs.inspect(exec_id)["ExitCode"] == 126
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("left", ["sleep 100", "sleep 0.1; echo late; sleep 100", "yes >&2"])
 async def test_an_exec_ends_although_its_background_process_still_runs(
     engine: Engine, left: str

@@ -319,6 +319,7 @@ def without_times(files: dict[str, Any]) -> dict[str, object]:
     return {name: (*facts[:3], facts[4]) for name, facts in files.items()}
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("changed", [NAMES[100], "src/p1/q12/new", "elsewhere"])
 async def test_a_release_reads_only_the_part_with_a_changed_file(
     nodes: list[Node], project: Path, monkeypatch: pytest.MonkeyPatch, changed: str

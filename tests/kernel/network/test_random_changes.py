@@ -217,6 +217,7 @@ def vips(netns: str) -> dict[str, set[str]]:
     return found
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("seed", [1, 2])
 async def test_the_kernels_match_the_endpoint_table_after_random_changes(
     make_lab: MakeLab, seed: int

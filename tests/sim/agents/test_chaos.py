@@ -187,6 +187,7 @@ async def test_tasks_reach_their_right_state_after_random_failures(
             assert chaos.world.task(id).desired_state >= S.SHUTDOWN
 
 
+@pytest.mark.release_check
 async def test_the_simulation_finds_tasks_that_stop_too_early(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -46,6 +46,7 @@ def ready(world: AgentsWorld) -> int:
     return states[NodeState.READY]
 
 
+@pytest.mark.release_check
 async def test_agents_return_one_by_one_after_an_hour_without_a_manager(
     world: AgentsWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:

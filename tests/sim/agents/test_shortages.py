@@ -46,6 +46,7 @@ def kill(machine: Machine, name: str) -> None:
     machine.shortages.record(shortage)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("seed", range(5))
 async def test_each_kill_is_counted_once_through_lost_leaders_and_sessions(
     tmp_path: Path, seed: int

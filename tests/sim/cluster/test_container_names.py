@@ -148,6 +148,7 @@ async def test_a_container_name_keeps_no_role_from_the_names_of_its_stack():
         assert await reached(cluster, "pr_app") == {"pr_app"}
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(("flags", "keeper"), [("--volumes", "blog_app"), ("", "staging_app")])
 async def test_a_new_alias_takes_the_name_from_a_removed_stack(flags, keeper):
     data = {"volumes": ["d:/data"]}

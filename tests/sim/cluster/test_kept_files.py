@@ -167,6 +167,7 @@ async def test_the_old_task_gets_its_files_back_from_one_that_fails_beside_it():
         assert blog_files(cluster) == {"theme": "1", "code": "1"}
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("origin_is_known", [True, False])
 async def test_a_volume_that_release_0_7_left_unused_hides_no_code(monkeypatch, origin_is_known):
     def renew_as_in_0_7(engine, images, task):

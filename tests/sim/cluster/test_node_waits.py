@@ -126,6 +126,7 @@ async def test_the_last_replica_is_rolled_back_while_a_node_is_down():
         await cluster.until(lambda: images(cluster) == ["web:1"], 5)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("ends_by", ["crash", "update"])
 @pytest.mark.parametrize("lost_task", ["never started", "drained", "replaced"])
 async def test_a_slot_that_runs_elsewhere_does_not_wait_for_its_lost_task(lost_task, ends_by):
@@ -177,6 +178,7 @@ async def test_other_replicas_are_updated_when_a_node_dies_during_a_stop():
         assert images(cluster) == ["web:3"] * 3
 
 
+@pytest.mark.release_check
 async def test_a_large_update_goes_on_beside_a_lost_node_whose_replicas_follow_later():
     async with simulated_cluster(workers=1) as cluster:
         await cluster.shoal(
@@ -213,6 +215,7 @@ async def test_a_replica_that_was_left_out_is_updated_when_its_node_returns():
         await cluster.until(lambda: images(cluster) == ["web:2"] * 3, 20)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("replicas", [1, 2])
 async def test_without_a_replica_to_spare_an_update_waits_and_says_how_to_go_on(replicas):
     async with simulated_cluster(workers=1) as cluster:
@@ -228,6 +231,7 @@ async def test_without_a_replica_to_spare_an_update_waits_and_says_how_to_go_on(
         await cluster.until(lambda: images(cluster).count("web:2") == replicas, 10)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("options", "exit_code"),
     [

@@ -29,6 +29,7 @@ async def test_a_drain_names_the_silent_node_and_outlasts_a_restart_of_its_manag
         assert result.stdout.endswith("drained\n")
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("line", "code", "error"),
     [

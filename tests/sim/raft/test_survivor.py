@@ -113,6 +113,7 @@ async def _write(world: World, value: bytes) -> None:
     world.checker.acknowledged[value] = await leader.driver.propose(value)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("writes", [5, SIM_CONFIG.snapshot_entries + 10])
 def test_a_forced_new_cluster_survives_a_power_failure_at_any_step(writes: int) -> None:
     steps = in_new_loop(lambda: _play(0, writes))

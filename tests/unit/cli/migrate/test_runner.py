@@ -79,6 +79,7 @@ def test_either_command_goes_on_after_a_kill_at_any_step(
     assert changes > 8
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("seed", range(10))
 def test_a_user_may_change_direction_after_each_kill(run: Run, seed: int) -> None:
     machines = Machines(seed, WEB, APP, DB, AGENT)

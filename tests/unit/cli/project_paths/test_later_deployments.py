@@ -106,6 +106,7 @@ def test_a_file_that_git_had_goes_unasked_also_after_a_copy_without_git(team, mo
     assert_no_change(team)
 
 
+@pytest.mark.long_matrix
 @KINDS
 @pytest.mark.parametrize("tracked", [{"d/a": "a"}, {"d/.gitignore": ""}])
 def test_a_clone_without_a_deployed_file_keeps_it_unless_it_accepts_the_loss(team, mount, tracked):
@@ -196,6 +197,7 @@ def test_keep_files_keeps_a_missing_single_file(team):
     assert_no_change(team, "--keep-files")
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("has_git", [False, True])
 @pytest.mark.parametrize("trace", [{"d/server.db": SQLITE}, {"d/server.log": "started"}])
 def test_a_local_run_neither_enters_nor_deletes(team, has_git, trace):
@@ -219,6 +221,7 @@ def test_only_the_database_is_called_one(team):
     assert "database is not sent (d/a.db), nor is" in team.run(DEPLOY, fails=True)
 
 
+@pytest.mark.long_matrix
 @KINDS
 def test_a_new_file_outside_of_git_needs_a_flag_or_git_add(team, mount):
     commit(team, "ann", compose(mount) | {"d/a": "a"})
@@ -268,6 +271,7 @@ def test_only_a_ci_job_adds_files_from_a_copy_without_git(team, mount):
     assert "./d/key is not in git" in team.run(DEPLOY, fails=True)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("has_git", [False, True])
 @pytest.mark.parametrize("other", ["./logs:/logs", "/etc/hosts:/hosts:ro", "/scratch"])
 def test_a_volume_that_is_mounted_again_asks_only_for_what_it_did_not_have(team, has_git, other):
@@ -331,6 +335,7 @@ def test_a_volume_that_began_empty_takes_no_files_unasked(team):
     assert_no_change(team, "--keep-files")
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("mount", ["./d:/d", "./d:/d:ro", "./d/local.ini:/d/local.ini:ro"])
 def test_only_its_sender_replaces_an_ignored_copy_without_a_yes(team, mount):
     commit(team, "ann", compose(mount) | {"d/a": "a", ".gitignore": "local.ini\n"})
@@ -370,6 +375,7 @@ def test_uncommitted_edits_are_sent_and_named(team):
     assert files(team)["/d/b"] == "edited"
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("flag", ["--skip-worktree", "--assume-unchanged"])
 @pytest.mark.parametrize("mount", ["./d:/d", "./d/a.ini:/d/a.ini:ro"])
 def test_an_edit_that_is_hidden_from_git_needs_a_yes(team, mount, flag):
@@ -440,6 +446,7 @@ def test_the_command_of_0_5_0_removes_its_own_file_but_not_a_private_one(team, m
     assert "./d/private is missing" in deploy_as_0_5_0(team, monkeypatch, fails=True)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("is_upgraded", [False, True])
 @pytest.mark.parametrize(
     ("role", "directory", "flags"),
@@ -532,6 +539,7 @@ def test_a_missing_directory_loses_only_what_has_left_git(team):
     assert_no_change(team)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("old", ["./d", "./d/in"])
 @pytest.mark.parametrize("has_left_git", [False, True])
 def test_so_does_a_missing_directory_with_a_new_name(team, old, has_left_git):
@@ -687,6 +695,7 @@ def test_the_flag_that_sends_a_colleagues_key_keeps_it_private(team, mount):
     assert (key.data, key.mode) == (b"second", 0o600)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("mount", ["./d:/d", "./d:/d:ro", "./d/theme:/d/theme:ro"])
 def test_a_submodule_that_is_not_checked_out_keeps_its_files(team, mount):
     commit(team, "theme", {"style.css": "s"})
@@ -815,6 +824,7 @@ def test_other_contents_of_x_shoal_are_left_to_anchors(team, section):
     assert ("did you mean paths" in team.run(DEPLOY)) == (section == {"path": {}})
 
 
+@pytest.mark.long_matrix
 @KINDS
 @pytest.mark.parametrize("edit", [["chmod", "755", "d"], ["cp", "d/a", "d/b"]])
 def test_a_directory_that_release_6_sent_as_private_stays_so_until_it_changes(team, mount, edit):
@@ -849,6 +859,7 @@ def test_without_git_a_colleague_removes_no_file_unasked(team, name):
     assert_no_change(team, "--keep-files")
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("name", "is_key"),
     [

@@ -105,6 +105,7 @@ RENAMES = {
 }
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(("before", "after", "flags"), RENAMES.values(), ids=RENAMES)
 def test_a_rename_stops_and_its_flag_takes_the_data_along(team, before, after, flags):
     deploy(team, before)
@@ -198,6 +199,7 @@ UNFIT = {
 }
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(("before", "after"), UNFIT.values(), ids=UNFIT)
 def test_a_loss_that_no_flag_can_avoid(team, before, after):
     deploy(team, before)
@@ -314,6 +316,7 @@ def test_options_for_a_volume_with_files_need_confirmation(team):
 FIXED = {"name": "uploads"}
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("services", [{"web": "a:/x"}, {"db": f"a:{PG}"}])
 @pytest.mark.parametrize("has_started", [False, True])
 def test_a_second_stack_from_the_file_gets_only_an_external_volume(team, services, has_started):

@@ -79,6 +79,7 @@ async def world(boulder, tmp_path, monkeypatch):
         yield made
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("boulder", [True, False], ids=["409", "no 409"], indirect=True)
 async def test_a_slow_validation_is_started_once_whoever_leads(world, boulder):
     for _ in range(2):
@@ -149,6 +150,7 @@ async def test_refused_nonces_cause_no_failure(world, boulder):
     assert (boulder.validations, world.stored().status) == ([0], "")
 
 
+@pytest.mark.release_check
 async def test_a_valid_authorization_is_used_again_until_the_limit_is_reached(world, boulder):
     await issue(world, boulder)
     for _ in range(5):
@@ -161,6 +163,7 @@ async def test_a_valid_authorization_is_used_again_until_the_limit_is_reached(wo
         await renew(world)
 
 
+@pytest.mark.release_check
 async def test_a_renewal_in_its_time_is_exempt_from_limits(world, boulder, monkeypatch):
     old = await issue(world, boulder)
     monkeypatch.setattr(boulder, "_check_limits", lambda _: 1 / 0)
@@ -176,6 +179,7 @@ async def test_a_revoked_certificate_is_replaced_within_hours(world, boulder):
     assert (boulder.states, world.problems()) == (["valid"] * 2, [])
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("refusal", ["it is replaced", "an order replaces it", "it is unknown"])
 async def test_no_refusal_of_replaces_stops_a_renewal(world, boulder, refusal):
     await issue(world, boulder)

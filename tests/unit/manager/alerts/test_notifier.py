@@ -258,6 +258,7 @@ def test_each_error_that_was_told_gets_one_end(seed):
     assert told == ()
 
 
+@pytest.mark.release_check
 def test_very_many_errors_fit_into_one_message():
     many = [error(f"s{number}", "x\n" * 5000) for number in range(2000)]
     said, _ = told_in(notifications.ErrorTracker(0, ()), lambda _: many, (), range(0, 150, 15))

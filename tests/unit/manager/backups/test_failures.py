@@ -80,6 +80,7 @@ async def test_why_warns_while_a_backup_still_fits_on_the_disk(disks, nodes, db,
     assert texts == (["its backups will stop"] if warns else [])
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("how", ["wiped", "created again", "set up again", "removed for days"])
 async def test_lost_data_sends_an_alert_and_keeps_its_last_version(disks, nodes, db, how):
     await asyncio.sleep(DAY)

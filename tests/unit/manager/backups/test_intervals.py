@@ -82,6 +82,7 @@ async def test_only_the_labelled_service_is_saved_often_and_space_is_freed_daily
     assert restored == {nodes.of(name)[-1] for name in ("shop_data", "shop_wal", "shop_uploads")}
 
 
+@pytest.mark.release_check
 async def test_a_dense_schedule_is_thinned_out_too(disks, nodes):
     await disks.create()
     await nodes.enable(schedule="*/5 * * * *")

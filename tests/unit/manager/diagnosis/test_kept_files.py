@@ -163,6 +163,7 @@ async def test_a_database_is_guarded_as_on_a_named_volume(cluster, text, said):
     assert cluster.task().id == first.id
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("text", "waits"),
     [
@@ -243,6 +244,7 @@ async def test_a_database_gets_no_empty_second_server(cluster):
     assert cluster.task().id == first.id
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("before", "after"),
     [
@@ -287,6 +289,7 @@ async def test_a_service_starts_with_new_volumes_after_its_removal(cluster):
     assert cluster.volumes() != before
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("starts_empty", [True, False])
 async def test_the_deployment_after_a_removal_says_how_to_mount_the_old_volume(
     cluster, starts_empty

@@ -437,6 +437,7 @@ ON_MACHINES = {
 }
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("name", ON_MACHINES)
 async def test_the_machine_that_has_to_change_is_named(cluster, name):
     steps, words, change = ON_MACHINES[name]
@@ -520,6 +521,7 @@ async def test_a_service_that_a_long_diagnosis_leaves_out_gets_its_advice_by_nam
     assert "--reserve-cpu 4" in problem["Remedy"]
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("flags", "warns"),
     [

@@ -130,6 +130,7 @@ async def test_a_last_kill_by_the_replaced_task_does_not_bring_the_problem_back(
     assert not await shop.problems()
 
 
+@pytest.mark.release_check
 async def test_a_shortage_fades_and_stays_an_incident(shop):
     await start_far_service(shop)
     await kill_database(shop)
@@ -154,6 +155,7 @@ async def test_a_database_that_has_grown_gets_no_limit(shop):
     assert not ways(problem)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("program", [Program(is_healthy=False), OUT_OF_MEMORY])
 async def test_symptoms_on_that_node_come_second_and_lose_their_guesses(shop, program):
     await shop.add_workers("m2")
@@ -280,6 +282,7 @@ async def test_a_disk_error_and_the_advice_to_delete_files_end_with_the_clean_up
     assert (cause["Severity"], cause["Text"]) == ("error", "ran short of disk space")
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(("limit", "raised"), [("1G", "2048M"), ("5G", "6144M"), ("6G", "")])
 async def test_no_limit_is_advised_that_the_machine_cannot_give(shop, limit, raised):
     shop.program = lambda _: OUT_OF_MEMORY

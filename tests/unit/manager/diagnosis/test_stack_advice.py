@@ -35,6 +35,7 @@ async def cluster():
         yield cluster
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("node", ["m1", "m2", "m3"])
 async def test_a_shared_volume_goes_to_the_node_that_grants_the_rights(cluster, node):
     await workers(cluster)
@@ -45,6 +46,7 @@ async def test_a_shared_volume_goes_to_the_node_that_grants_the_rights(cluster, 
     assert cluster.nodes_of("server") == cluster.nodes_of("worker") == {node}
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("node", ["m1", "m2", "m3"])
 async def test_the_rights_of_a_service_that_waits_for_a_migration_count(cluster, node):
     await workers(cluster)
@@ -76,6 +78,7 @@ async def test_a_plan_fails_if_a_constraint_excludes_the_node_with_the_rights(cl
     assert 'on m1, write service_rights = ["privileged"]' in result.stderr
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("image", "volumes", "warns"),
     [
@@ -105,6 +108,7 @@ async def test_a_new_database_with_several_replicas_changes_nothing(cluster, com
     assert "s_server" not in (await cluster.run("service ls")).output
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("service", "warns"),
     [
@@ -124,6 +128,7 @@ async def test_only_why_names_the_files_of_a_cache(cluster, service, warns):
     assert "loses the files" in str(await cluster.problems())
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("log", "is_advised"),
     [

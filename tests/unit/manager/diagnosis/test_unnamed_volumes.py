@@ -84,6 +84,7 @@ async def test_plan_deployment_and_why_name_a_line_that_ends_the_warning(
     assert await cluster.why() == []
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     "text",
     [

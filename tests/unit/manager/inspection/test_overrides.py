@@ -152,6 +152,7 @@ def test_a_path_flag_wins_over_the_file(project):
     assert (row["Value"], row["Source"]) == ("volume s_site", "--path")
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     "mount",
     ["./site/:/site:ro", "~/site:/site:ro", {"type": "bind", "source": "site", "target": "/site"}],
@@ -178,6 +179,7 @@ def test_an_awaited_service_can_be_restarted(project):
     assert project.service().spec.task_template.restart_policy.condition == "on-failure"
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("app", "source", "is_following"),
     [

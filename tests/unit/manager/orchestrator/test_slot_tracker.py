@@ -26,6 +26,7 @@ def uneven(world: World, seed: int) -> None:
     world.agents._next = next_step
 
 
+@pytest.mark.long_matrix
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(12))
 async def test_an_update_replaces_each_slot_at_the_same_time(

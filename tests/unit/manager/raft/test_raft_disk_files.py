@@ -246,6 +246,7 @@ async def is_refused(directory: Path, whole: PersistedState, where: str) -> bool
     return False
 
 
+@pytest.mark.long_matrix
 @pytest.mark.sweep
 async def test_one_changed_byte_never_shortens_the_log(
     tmp_path: Path, small_log_state: PersistedState
@@ -267,6 +268,7 @@ async def test_one_changed_byte_never_shortens_the_log(
     assert refused > 4500
 
 
+@pytest.mark.release_check
 @pytest.mark.long_matrix
 @pytest.mark.sweep
 async def test_a_byte_that_became_zero_never_shortens_the_log(

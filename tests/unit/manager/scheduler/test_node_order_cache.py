@@ -84,6 +84,7 @@ class World:
         return failures, info.active_of.get(task.service_id, 0), info.active, info.load
 
 
+@pytest.mark.long_matrix
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(8))
 def test_the_cached_order_of_nodes_always_gives_the_best_node(
@@ -99,6 +100,7 @@ def test_the_cached_order_of_nodes_always_gives_the_best_node(
     assert choices._kept
 
 
+@pytest.mark.long_matrix
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(8))
 def test_a_search_that_ends_early_has_found_the_best_node(

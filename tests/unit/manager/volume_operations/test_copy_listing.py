@@ -183,6 +183,7 @@ async def test_only_copies_that_no_service_counts_on_are_removed(shop):
     assert TaskState.RUNNING in [t.status.state for t in shop.cluster.store.view().find(Task)]
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("obstacle", ["down", "not connected", "moved", "container", "a task"])
 async def test_one_obstacle_keeps_all_copies(shop, obstacle):
     cluster = shop.cluster
@@ -245,6 +246,7 @@ async def test_no_removal_passes_over_an_absent_home_and_a_role_is_sent_to_an_ad
         await VolumeRemoval(shop.cluster.store, shop.requests, caller).prepare("shop_data")
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("first", ["stack rm shop", "stack ls"])
 async def test_a_stack_takes_only_its_own_volumes_along(nodes, first):
     await nodes.create("m2", "older_than_the_stack")
@@ -271,6 +273,7 @@ async def test_the_removal_of_a_home_is_warned_of_and_its_volume_can_be_removed(
     assert (await shop.cluster.run("volume ls --all-nodes -q")).stdout == ""
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("command", ["stack rm -v shop", "volume rm --all-nodes shop_data"])
 async def test_a_user_s_own_copy_with_a_similar_name_stays(shop, command):
     for name in ("before-upgrade", "restored-monday", "before-undo-2", "restored-" + "a" * 25):

@@ -41,6 +41,7 @@ async def test_an_expiry_leaves_the_volume_of_an_earlier_stack_with_that_name():
         assert stacks.volumes() == [PREVIEW]
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("random_name", ["", RANDOM])
 async def test_the_volume_stays_until_the_stack_is_removed_with_its_volumes(random_name):
     async with running_stacks() as stacks:

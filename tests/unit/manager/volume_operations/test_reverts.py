@@ -83,6 +83,7 @@ async def test_a_service_returns_to_the_node_with_its_old_files(
     assert home != "up" or disks.why(db) == ""
 
 
+@pytest.mark.long_matrix
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(12))
 async def test_the_printed_command_undoes_each_change_and_no_files_vanish(

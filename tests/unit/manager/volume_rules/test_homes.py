@@ -376,6 +376,7 @@ async def test_forgotten_files_are_not_used_when_their_node_returns(disks: Disks
     assert f"is gone from {now}, and may be older on {home}" in disks.why(await disks.create())
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("report_s", [0.01, 8])
 @pytest.mark.parametrize("is_upgraded", [False, True])
 async def test_all_volumes_move_together(disks: Disks, report_s, is_upgraded) -> None:
@@ -575,6 +576,7 @@ async def test_no_remedy_removes_the_constraint_that_keeps_replicas_at_their_fil
     assert "remove the constraint" not in disks.why(web)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(12))
 async def test_no_sequence_of_commands_and_faults_loses_files(disks: Disks, seed: int) -> None:

@@ -150,6 +150,7 @@ async def test_unfinished_bodies_share_one_allowance(port, connect):
             answer.cancel()
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(("role", "most"), [(None, 8), (AccessRole.VIEW, 128)])
 async def test_a_certificate_has_only_so_many_connections(port, role, most):
     connect = port.holder("ci", role)

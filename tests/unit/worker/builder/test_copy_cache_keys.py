@@ -89,6 +89,7 @@ def layer(path: Path, image: int, found: list[copy_sources.CopySource], do: Copy
         ]
 
 
+@pytest.mark.long_matrix
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(4))
 def test_equal_cache_keys_give_equal_layers(seed: int, memory: Path) -> None:

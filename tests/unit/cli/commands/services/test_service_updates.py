@@ -77,6 +77,7 @@ async def test_each_removal_works_or_says_that_nothing_matched(cluster):
     assert (await cluster.run(line("rm", 1))).stderr.count("removes nothing") == len(VALUES)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("kind", ["secret", "config", "network"])
 async def test_an_object_is_added_and_removed_by_name_id_or_prefix(cluster, kind):
     refs = ("front", cluster.ids[kind], cluster.ids[kind][:12])
@@ -110,6 +111,7 @@ async def test_a_rollback_that_undoes_only_a_scaling_names_the_way_further_back(
     assert (await spec(cluster))["TaskTemplate"]["ContainerSpec"]["Image"] == "web:1"
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("failure", [CRASH, Program(start_error="no such file")])
 @pytest.mark.parametrize("mode", ["global-job", "replicated-job --replicas 3"])
 @pytest.mark.parametrize("restarts", ["--restart-condition none", "--restart-max-attempts 1"])

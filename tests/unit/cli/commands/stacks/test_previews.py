@@ -122,6 +122,7 @@ def test_the_right_to_copy_shows_only_the_variables_and_changes_nothing(team):
     assert (team.store.view().find(Service), team.store.view().find(Stack)) == before
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("author", "host"),
     [
@@ -156,6 +157,7 @@ def test_a_copy_does_not_approve_what_a_preview_has_added(team, line):
     assert "reads $KEY of your shell" in said
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     "value",
     [

@@ -250,6 +250,7 @@ def write_arguments(team, arguments):
     write(team, "s", {}, web=web)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     "arguments",
     [

@@ -112,6 +112,7 @@ def test_an_approval_holds_for_those_rights_and_that_value(team):
     assert "reads $SHOAL_KEY" in refusal(team)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("flags", ["", "--keep-env"])
 def test_a_rollback_keeps_the_authors(team, upgrade, flags):
     store(team, "pr", "NOTE=${SHOAL_KEY}")
@@ -173,6 +174,7 @@ def copy_to_preview(team, compose, variables):
     return "stack deploy --env-from s pr-1"
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     "keys",
     ["", "env_file: .env", "volumes: ['./conf:/conf:ro', 'data:/data']", "environment: [A]"],

@@ -199,6 +199,7 @@ def test_a_client_with_a_volume_of_its_own_may_get_another_version(team, keys):
     team.run("stack deploy")
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize(
     ("old", "env", "new", "label"),
     [

@@ -49,6 +49,7 @@ async def saved_shop(*, random_name="", expires=False):
             yield stacks, repository
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("random_name", ["", RANDOM])
 @pytest.mark.parametrize("name", ["shop", "shop_db"])
 async def test_a_restore_brings_the_files_back_for_all_later_tasks(name, random_name):
@@ -68,6 +69,7 @@ async def test_an_expiry_also_takes_the_files_from_before_a_restore():
         assert stacks.volumes() == []
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("random_name", ["", RANDOM])
 @pytest.mark.parametrize("is_second", [False, True])
 async def test_staging_gets_the_files_whatever_the_volumes_are_named(random_name, is_second):
@@ -109,6 +111,7 @@ async def test_the_backup_of_a_database_that_was_just_set_up_again_is_not_taken_
                 await repository.restore(name, source=source)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("flags", ["", "--volumes"])
 async def test_a_stack_that_was_removed_gets_its_backup(flags):
     async with saved_shop() as (stacks, repository):

@@ -118,6 +118,7 @@ async def test_one_recovery_is_offered_at_the_price_of_the_oldest_backup(disks, 
     assert "these backups have failed: shop_db" in summary.effects
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("is_removed", [False, True])
 async def test_the_newer_files_of_a_node_are_one_message(disks, nodes, shop, is_removed):
     await lose(disks)
@@ -135,6 +136,7 @@ async def test_the_newer_files_of_a_node_are_one_message(disks, nodes, shop, is_
     assert "forget --from n1 shop_files shop_logs;" in of_web.summary.remedy
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("state", [NodeState.DOWN, NodeState.UNKNOWN, None])
 async def test_no_client_restores_away_from_a_silent_home_without_a_statement(
     disks, nodes, shop, state
@@ -181,6 +183,7 @@ async def test_a_home_that_returns_during_the_restore_keeps_its_services(disks, 
     assert (places(disks), disks.stale) == ({"shop_pg": ["n1"], "shop_web": ["n1"]}, [])
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("fate", ["stays down", "returns", "is removed"])
 async def test_the_newer_files_are_named_until_the_user_gives_them_up(disks, nodes, shop, fate):
     await lose(disks)

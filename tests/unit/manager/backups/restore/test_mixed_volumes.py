@@ -102,6 +102,7 @@ MIXES = {
 }
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("mix", MIXES)
 async def test_one_command_brings_all_services_back_and_names_what_is_empty(disks, nodes, mix):
     for name, volumes in MIXES[mix].items():

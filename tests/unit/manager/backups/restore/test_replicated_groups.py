@@ -96,6 +96,7 @@ async def test_only_a_healthy_member_is_backed_up(disks, nodes, pg):
     assert "no member of shop_pg is running" in (await source_with_starting([last])).blocked_reason
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("reason", [Reason.FAILING_CHECK, Reason.RESTARTING, Reason.NEVER_HEALTHY])
 async def test_a_member_that_is_no_longer_healthy_is_not_backed_up(disks, nodes, pg, reason):
     first = coverage.find_covered_volume(nodes.store.view(), "shop_pg-1")
@@ -133,6 +134,7 @@ async def test_outside_a_group_no_exit_code_but_0_allows_a_backup(disks, nodes):
     assert not nodes.of("data")
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("name", ["shop", "shop_pg", "shop_pg-2"])
 @pytest.mark.parametrize("is_stopped", [False, True])
 async def test_all_members_stop_and_get_the_same_files(disks, nodes, pg, name, is_stopped):
@@ -179,6 +181,7 @@ async def test_a_member_on_a_drained_node_is_restored_too(disks, nodes, pg):
     assert starts(disks) == [saved(nodes)] * 3
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("lost", VOLUMES[:2])
 @pytest.mark.parametrize("is_removed", [False, True])
 async def test_a_member_that_was_away_starts_empty(disks, nodes, pg, lost, is_removed):

@@ -45,6 +45,7 @@ def task_with(**container):
     return replace(build.task(build.service("web")), spec=spec)
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("case", HEAVY)
 def test_a_node_stops_heavy_templates_with_little_memory(case):
     task = task_with(env=tuple(HEAVY[case]))

@@ -70,6 +70,7 @@ async def each_refusal(
     assert number > 5
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("later", [False, True])
 async def test_an_audit_first_completes_a_join_that_the_kernel_refused(
     tmp_path: Path, kernel: FakeKernel, later: bool
@@ -79,6 +80,7 @@ async def test_an_audit_first_completes_a_join_that_the_kernel_refused(
         assert networks.tunnel_key, "encrypted networks were given up"
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("later", [False, True])
 async def test_ports_can_be_published_again_after_a_refused_removal(
     tmp_path: Path, kernel: FakeKernel, later: bool
@@ -163,6 +165,7 @@ def endpoint_addresses(networks: NetworkController) -> set[str]:
     return {endpoint.address.partition("/")[0] for endpoint in endpoints}
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("later", [False, True])
 @pytest.mark.parametrize("moves", [False, True])
 async def test_an_address_is_released_only_when_no_published_port_uses_it(
@@ -215,6 +218,7 @@ async def test_a_container_with_an_invalid_mac_reserves_no_address(
         assert reserved_addresses(networks) == set()
 
 
+@pytest.mark.long_matrix
 @pytest.mark.parametrize("later", [False, True])
 @pytest.mark.parametrize("removes", [False, True])
 async def test_refused_creation_or_removal_of_a_network_leaves_no_bridge(
