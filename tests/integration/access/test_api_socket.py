@@ -40,7 +40,7 @@ def story(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Scenari
     story = Scenario(cluster, lambda _: None)
     cluster.load(*demo(tmp_path_factory.mktemp("images")))
     confined = "--user=65534", "--read-only", "--stop-signal=KILL"
-    tool = "--name=tool", "--label=shoal.api=admin", *confined, *SYSTEM
+    tool = "--name=tool", "--label=shoal.api=admin", "--update-monitor=1s", *confined, *SYSTEM
     story.shoal(story.manager, *ON_WORKER, *tool, "busybox", "sleep", "9999")
     return story
 

@@ -32,6 +32,7 @@ services:
   db:
     image: {IMAGE}:1
     command: [sh, -c, "seq 1 3000; echo LAST; sleep 9999"]
+    stop_signal: SIGKILL
     healthcheck: {{test: [CMD, echo, all fine], interval: 1s}}
     volumes: ["data:/data"]
     secrets: [password]
@@ -39,6 +40,7 @@ services:
   cache:
     image: {IMAGE}:1
     command: [sh, -c, "echo cache is up; sleep 9999"]
+    stop_signal: SIGKILL
     healthcheck: {{disable: true}}
     deploy: {{placement: {{constraints: [node.role == manager]}}}}
 volumes: {{data: {{}}}}
@@ -58,6 +60,7 @@ services:
     deploy:
       replicas: 1
       labels: {{shoal.route: "site.test:80"}}
+      update_config: {{monitor: 1ms}}
       placement: {{constraints: [node.role == manager]}}
 """
 
@@ -455,9 +458,10 @@ def test_the_editor_and_the_rollback_ask_about_losses(page, machine):
         page.get_by_label("Compose file").fill(
             f"services:\n  db:\n    image: {IMAGE}:1\n    volumes: [{volume}:/data]\n"
             "    entrypoint: [sh, -c, exec sleep 9999]\n    command: [redis-server]\n"
-            "    stop_signal: SIGKILL\n    healthcheck: {disable: true}\n"
+            "    stop_signal: SIGKILL\n    healthcheck: {test: [CMD, echo], interval: 200ms}\n"
             # Its volumes outlast the stack, and a later test removes m2.
-            "    deploy: {placement: {constraints: [node.hostname == m1]}}\n"
+            "    deploy:\n      placement: {constraints: [node.hostname == m1]}\n"
+            "      update_config: {monitor: 1ms}\n"
             f"volumes: {{{volume}: }}\n"
         )
         page.get_by_role("button", name="Show the plan").click()

@@ -20,11 +20,13 @@ services:
     command: [sh, -c, "echo start >>/data/log; trap 'exit 0' TERM; sleep 9999 & wait"]
     shm_size: 100m
     volumes: [/data, "/var/run/docker.sock:/docker.sock"]
+    deploy: {update_config: {monitor: 1s}}
   beside:
     image: busybox
     network_mode: service:app.test
     init: true
     command: [nc, -ll, -p, "81", -e, hostname]
+    deploy: {update_config: {monitor: 1s}}
 networks: {default: {driver: bridge}}
 """
 FAULTY = STACK.replace('["true"]', "[a], privileged: true, volumes: ['/no/a.conf:/a:ro']")
