@@ -36,7 +36,7 @@ def results(
 
 @pytest.mark.timeout(600)  # the first test waits while all cases share the machines
 @pytest.mark.parametrize(
-    "entry", split_cases(ENTRIES, in_ci=ENTRIES[::6]), ids=lambda entry: entry["name"]
+    "entry", split_cases(ENTRIES, in_ci=ENTRIES[:1]), ids=lambda entry: entry["name"]
 )
 def test_programs_see_the_same_as_with_compose(results: Results, entry: dict[str, Any]) -> None:
     case, seen = entry["case"], results[entry["name"]].result()

@@ -26,8 +26,8 @@ FILES = {"Dockerfile": "FROM nginx\n", "web/Dockerfile": "FROM nginx\n"}
 FILES |= {"token.txt": "token", "new.txt": "new password", "schema.sql": "SELECT 1"}
 FILES |= {"db.env": "POSTGRES_PASSWORD=secret"}
 PAGES = [page for page in manual.PAGES if manual.typed(page)]
-# The first pages that users type, and those whose features have no other lab test.
-PAGES_OF_CI = ["README", "services", "stacks", "autoscaling", "placement", "scheduled-jobs"]
+# The README, the guide to stacks, and the pages whose features have no other lab test.
+PAGES_OF_CI = ["README", "stacks", "autoscaling", "placement", "scheduled-jobs"]
 
 
 def load_stand_ins(cluster):

@@ -16,8 +16,13 @@ from lab import images
 from lab.cluster import Cluster
 from lab.machine import Machine
 from tests.support import dockerfile_cases as cases
+from tests.support.lab.matrices import split_cases
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(120)]
+
+# CI builds all files that try an instruction, and two of those that imitate a project.
+FURTHER_PROJECTS = {"golang", "java", "nginx", "node-onbuild", "php", "ruby", "rust"}
+NAMES_OF_CI = set(cases.names()) - FURTHER_PROJECTS
 
 
 class Builder:
@@ -67,7 +72,7 @@ def base(build: Builder) -> dict[str, Any]:
     return build("bases", "tools:1", "--target", "tools")
 
 
-@pytest.mark.parametrize("name", cases.names())
+@pytest.mark.parametrize("name", split_cases(cases.names(), in_ci=NAMES_OF_CI))
 def test_the_built_image_equals_that_of_docker(
     build: Builder, base: dict[str, Any], name: str
 ) -> None:

@@ -57,6 +57,13 @@ CASES = [
     "nginx 500 at-once start-first",
     "nginx database-fault at-once replicas rollback start-first",
 ]
+# One that is broken, one that breaks later, and two healthy ones. None waits for a long limit.
+CASES_OF_CI = [
+    "routed daemonize at-once rollback",
+    "routed 500 trigger",
+    "routed login at-once",
+    "nginx same-404 at-once",
+]
 
 
 @pytest.fixture(scope="module")
@@ -67,6 +74,6 @@ def results(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[dict[s
         yield dict(zip(selected, futures, strict=True))
 
 
-@pytest.mark.parametrize("case", split_cases(CASES, in_ci=CASES[2::4]))
+@pytest.mark.parametrize("case", split_cases(CASES, in_ci=CASES_OF_CI))
 def test_verdicts_agree_with_visitors(results: dict[str, Future[str]], case: str) -> None:
     results[case].result()

@@ -28,6 +28,7 @@ from manager.routes.listing import service_routes
 from manager.store.view import Tx
 from tests.support import build
 from tests.support.fakes.memory_proposer import memory_store
+from tests.support.lab.matrices import split_cases
 from tests.support.local_proxy import Answer, LocalProxy, echo_server, routed
 from worker.proxy import haproxy_state
 from worker.proxy.maintenance_rules import DEFAULT_PAGE
@@ -247,10 +248,19 @@ def try_log(site: Site) -> None:
     wait_until(lambda: line in site.proxy.log.read_text(), "the log", 30)
 
 
-@pytest.mark.parametrize("is_named", [False, True], ids=["default", "named"])
-@pytest.mark.parametrize("form", FORMS, ids=lambda form: form.url)
-def test_each_option_works(proxy: LocalProxy, port: int, form: Form, is_named: bool) -> None:
-    site = Site(proxy, port, form, is_named=is_named)
+CASES = {f"{form.url}-{way}": (form, way) for form in FORMS for way in ("default", "named")}
+# Together they have odd spellings, a wildcard, nested paths and an international name.
+CASES_OF_CI = [
+    "a.TEST.:80/Deep/v1.0-default",
+    "x.a.test/app/v2-named",
+    "xn--fa-hia.xn--bcher-kva.test-named",
+]
+
+
+@pytest.mark.parametrize("case", split_cases(CASES, in_ci=CASES_OF_CI))
+def test_each_option_works(proxy: LocalProxy, port: int, case: str) -> None:
+    form, way = CASES[case]
+    site = Site(proxy, port, form, is_named=way == "named")
     for label in route_options.LABELS:
         globals()[f"try_{label.removeprefix(route_options.PREFIX)}"](site)
 

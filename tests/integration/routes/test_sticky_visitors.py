@@ -15,6 +15,7 @@ import pytest
 from common.model.secret import Secret, SecretSpec
 from lab.routes import certificate
 from tests.integration.routes.local_tasks import task_at
+from tests.support.lab.matrices import split_cases
 from tests.support.local_proxy import Answer, LocalProxy, echo_server, routed
 from tests.support.ports import free_port
 
@@ -172,7 +173,9 @@ def test_chromium_stays_with_its_task_on_all_routes(proxy, ports, tmp_path):
 
 
 @needs_chromium
-@pytest.mark.parametrize("blocks", [False, True], ids=["allowed", "blocked"])
+@pytest.mark.parametrize(
+    "blocks", split_cases([False, True], in_ci=[True]), ids=["allowed", "blocked"]
+)
 def test_chromium_stays_with_its_task_in_calls_from_another_site(proxy, ports, tmp_path, blocks):
     routes = "a.test:{0},a.test/hub:{1},x.a.test:{1}".format(*ports)
     urls = "https://a.test/", "https://a.test/hub", "https://x.a.test/"
