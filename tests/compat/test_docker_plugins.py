@@ -121,6 +121,10 @@ def test_tasks_get_volumes_and_secrets_from_plugins(docker: Docker, plugin: Plug
     wait_until(lambda: plugin.mounts("data-1") == 0, "it is unmounted", 20)
 
 
+@pytest.mark.release_check
 def test_a_missing_plugin_is_reported(docker: Docker) -> None:
     assert "plugin 'nfs' not found" in docker.refused("volume", "create", "-d", "nfs", "x")
+
+
+def test_a_plugin_cannot_be_installed(docker: Docker) -> None:
     assert "run the plugin by itself" in docker.refused("plugin", "install", "x")

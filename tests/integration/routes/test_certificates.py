@@ -138,6 +138,7 @@ def test_the_console_shows_the_route_with_its_traffic_and_certificate(cluster):
             page.get_by_role("table", name=table).filter(has_text=re.compile(text)).wait_for()
 
 
+@pytest.mark.release_check
 def test_renewals_go_on_after_the_leader_is_killed(cluster):
     leader = cluster.leader()
     leader.api.post(f"/shoal/certificates/{HOST}/renew")

@@ -141,6 +141,7 @@ def test_users_see_the_routes_and_why_one_does_not_answer(lab: Cluster) -> None:
     assert ["chat.safe.test", "chat_room", "8000", "1", "valid", "until"] in rows
 
 
+@pytest.mark.release_check
 def test_why_and_the_console_report_a_frozen_proxy(lab: Cluster) -> None:
     manager, worker = lab.machines
     [proxy] = containers(worker, PROXY)

@@ -90,6 +90,7 @@ def test_any_replica_keeps_its_files_through_stop_and_start(cluster, shell):
     shell.run("shoal stack rm --volumes paused")
 
 
+@pytest.mark.release_check
 def test_a_stateful_replica_keeps_its_files_as_under_compose(cluster, shell):
     stack = Stack(cluster, shell, "books", "on")
     assert "loses the files" not in stack.deploy(1)

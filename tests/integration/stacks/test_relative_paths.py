@@ -99,6 +99,7 @@ def test_files_and_data_survive_a_colleague_the_console_and_a_rollback(lab, tmp_
     assert inside("cat /app.conf /x/table; test ! -e /data/seed") == "first-password row"
 
 
+@pytest.mark.release_check
 def test_a_path_that_a_node_has_is_bound_from_every_checkout(lab, tmp_path):
     ann = write_project(tmp_path / "ann", "./data:/data", "./new:/new")
     lab.machines[1].exec("sh", "-c", f"mkdir -p {ann}/data; printf row >{ann}/data/table")

@@ -23,7 +23,6 @@ from lab.machine import Machine
 from node.api.cluster.leader_routing import READ_WAIT_S
 from tests.integration.machine_network import is_open
 from tests.integration.stacks.local_ssh import PROGRAM, SSH
-from tests.support.ci_sample import first_in_ci
 from tests.support.fakes.leaderless_proxy import refusing_each_request_once
 from tests.support.paths import ROOT
 
@@ -274,7 +273,8 @@ def test_no_cache_lasts_through_releases_with_another_cache(project: Project, ot
     assert [release(first), release(second)] == [renewed, renewed_too]
 
 
-@pytest.mark.parametrize("stage", first_in_ci("step", "cache mount"))
+@pytest.mark.parametrize("stage", ["step", "cache mount"])
+@pytest.mark.release_check
 def test_a_roles_layers_do_not_reach_another_stack(project: Project, stage: str) -> None:
     """The role's build stands for one with a forged history: no other gives the same file."""
     prune(project.via)  # or the admins' cache has the first steps, with other timestamps

@@ -49,6 +49,7 @@ def decisions(shell, service):
     return {row["Kind"]: row for row in rows if row["Service"] == f"shop_{service}"}
 
 
+@pytest.mark.release_check
 def test_what_the_cluster_has_learned_is_shown(shell):
     learned = {"awaited ports", "must answer", "size", "home", "host name"}
     wait_until(lambda: learned <= decisions(shell, "web").keys(), f"it has {learned}", 45)

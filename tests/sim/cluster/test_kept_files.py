@@ -20,8 +20,8 @@ def record_start(process):
 
 
 @contextlib.asynccontextmanager
-async def cluster_with_ledger():
-    async with simulated_cluster(workers=1) as cluster:
+async def cluster_with_ledger(workers=1):
+    async with simulated_cluster(workers=workers) as cluster:
         cluster.registry.push("ledger:latest", Program(on_start=record_start), volumes=("/store",))
         yield cluster
 
@@ -41,6 +41,21 @@ def starts(cluster):
     """Return the first replica's starts in the volume, and those in the container's own files."""
     process = cluster.running()[0]
     return process.read("/store/starts"), process.read("/starts")
+
+
+async def test_a_stateful_replica_keeps_its_files_through_restarts_and_a_failed_release():
+    async with cluster_with_ledger(workers=0) as cluster:
+        await deploy_ledger(cluster, 1, stateful="on")
+        await crash(cluster, cluster.running()[0])
+        await cluster.shoal("stack restart books db")
+        assert starts(cluster) == ("111", "111")
+
+        broken = Program(exits_after_s=0.1, exit_code=1)
+        cluster.registry.push("ledger:broken", broken, volumes=("/store",))
+        service = {"image": "ledger:broken", "deploy": {"labels": {"shoal.stateful": "on"}}}
+        await deploy(cluster, "books", {"db": service}, code=1)
+        await cluster.shoal("stack rollback books")
+        assert starts(cluster) == ("1111", "1111")
 
 
 async def test_the_volume_of_the_last_replica_is_kept_under_its_random_name():

@@ -109,6 +109,17 @@ async def test_a_build_without_a_cache_takes_steps_from_a_deployed_image_that_it
         assert project.program() == program
 
 
+async def test_a_roles_layers_do_not_reach_another_stack():
+    async with new_project(ONE_STAGE) as project:
+        await project.deploy(by="role")
+        of_role = project.program()
+        project.write("Dockerfile", f"{ONE_STAGE}ENV RELEASE=2\n")
+        await project.deploy()
+        project.write("Dockerfile", ONE_STAGE)
+        await deploy(project.cluster, "blog", project.services)
+        assert only_process(project.cluster, "blog_web").read("/program") != of_role
+
+
 @pytest.mark.parametrize("arguments", [[], ["SOURCE_DATE_EPOCH=1700000000"]])
 async def test_a_file_that_is_not_copied_replaces_no_task_whoever_deploys(arguments):
     async with new_project(WITHOUT_RUN if arguments else ONE_STAGE, managers=2) as project:

@@ -24,6 +24,14 @@ async def decisions(cluster):
     return {row["Kind"]: row for row in rows if row["Service"] == "shop_web"}
 
 
+async def test_what_the_cluster_has_learned_is_shown():
+    async with cluster_with_site() as cluster:
+        web = await decisions(cluster)
+        assert {"awaited ports", "must answer", "size", "home", "host name"} <= web.keys()
+        assert web["awaited ports"]["Value"] == "80"
+        assert "8080/tcp" in web["must answer"]["Value"]
+
+
 async def test_a_home_can_be_moved():
     async with cluster_with_site(workers=1) as cluster:
         home = (await decisions(cluster))["home"]

@@ -123,6 +123,16 @@ async def test_an_unreachable_plugin_is_reported_with_the_reason(
     assert await plugins.names(VOLUME_DRIVER) == []
 
 
+async def test_a_missing_plugin_is_reported_after_the_wait(
+    plugins: DockerPlugins, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(docker_plugins, "START_S", 0.3)
+    call = asyncio.wait_for(mount(plugins, "nfs"), 10)
+    [result] = await asyncio.gather(call, return_exceptions=True)
+    assert isinstance(result, Unavailable)
+    assert "plugin 'nfs' not found" in str(result)
+
+
 async def test_a_plugin_of_another_type_is_refused(
     plugin: FakePlugin, plugins: DockerPlugins
 ) -> None:
