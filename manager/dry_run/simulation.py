@@ -26,7 +26,7 @@ from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.dependencies import runs_to_completion
 from manager.orchestrator.node_waits import is_restarting
 from manager.orchestrator.orchestrator import Orchestrator
-from manager.orchestrator.reconcile_state import should_run
+from manager.orchestrator.reconcile_state import node_is_drained, should_run
 from manager.orchestrator.volume_home_reconciler import VolumeHomeReconciler
 from manager.scheduler.resource_reports import ResourceReports
 from manager.scheduler.scheduler import Scheduler
@@ -143,12 +143,13 @@ class Simulation:
         self.apply_change(change)
 
     def finish_starts(self, ids: Iterable[str]) -> None:
-        """Let the tasks of these services run that are starting now, and report no error."""
+        """Let the tasks of these services run that start without an error, and may stay."""
 
         def change(tx: Tx) -> None:
             for task in (task for id in sorted(ids) for task in tx.find(Task, service_id=id)):
                 is_starting = task.status.state < TaskState.RUNNING and not task.status.err
-                if is_starting and _next(tx, task) is TaskState.RUNNING:
+                may_stay = not node_is_drained(tx.get(Node, task.node_id))
+                if is_starting and may_stay and _next(tx, task) is TaskState.RUNNING:
                     tx.put(replace(task, status=replace(task.status, state=TaskState.RUNNING)))
 
         self.apply_change(change)

@@ -5,7 +5,7 @@ import asyncio
 from tests.sim.cluster.steps import deploy, output_of, placing_on, visiting
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import only_process, runs_on, task_states
-from tests.support.cluster.registry import Program
+from tests.support.cluster.registry import Program, Registry
 
 HELD = Program(ports=(), stop_s=3600)
 
@@ -93,3 +93,20 @@ async def test_a_stack_is_deployed_just_after_a_power_cut():
         assert versions() == ("2", "web:2")
         assert "node m3 is down" in await output_of(cluster, "stack rollback c")
         assert versions() == ("1", "web:1")
+
+
+async def test_the_plan_of_a_drain_moves_a_migration_that_is_still_pulled(monkeypatch):
+    async def answer_blobs_late(registry, request, answer=Registry._answer):
+        await asyncio.sleep(20 if "/blobs/" in request.path else 0)
+        return await answer(registry, request)
+
+    monkeypatch.setattr(Registry, "_answer", answer_blobs_late)
+    async with simulated_cluster(workers=1) as cluster:
+        create = "service create --detach --no-resolve-image"
+        async with placing_on(cluster, "w1"):
+            await cluster.shoal(f"{create} --name migrate --restart-condition none migrate")
+            await cluster.shoal(f"{create} --label shoal.depends_on=migrate:completed web:1")
+            await asyncio.sleep(5)
+        plan = await output_of(cluster, "node drain --dry-run w1")
+        assert "1 to move\n" in plan
+        assert "until its run has ended" not in plan
