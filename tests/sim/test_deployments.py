@@ -89,7 +89,8 @@ def secrets_in_use(cluster, repository="web"):
 @pytest.mark.parametrize("releases", first_in_ci(4, 13))
 @pytest.mark.parametrize("seed", range(SEEDS))
 async def test_the_outcome_is_true_whatever_fails_and_whoever_leads(cluster, seed, releases):
-    rng, good, db = random.Random(seed), 1, 1
+    # With the offset, the four releases of CI include successes and both kinds of rollback.
+    rng, good, db = random.Random(seed + 4), 1, 1
     assert (await cluster.deploy(stack(1))).state == "succeeded"
     for version in range(2, 2 + releases):
         broken, goes_back = rng.choice(["", "", "migrate", "web"]), rng.random() < 0.4

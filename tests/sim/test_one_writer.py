@@ -193,7 +193,6 @@ async def test_a_task_that_is_no_longer_wanted_is_stopped(world: World, meanwhil
     assert len(world.cluster.started) == 1
 
 
-@pytest.mark.long_matrix
 @pytest.mark.parametrize("older", [None, old_agents, old_leader])
 @pytest.mark.parametrize("global_", [False, True])
 async def test_a_task_that_was_updated_meanwhile_ends_before_its_successor_starts(

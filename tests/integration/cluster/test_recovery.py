@@ -218,7 +218,6 @@ def unreachable(machine: Machine) -> set[str]:
 
 
 @pytest.mark.skipif(shutil.which("docker") is None, reason="docker is missing")
-@pytest.mark.release_check
 def test_the_last_of_three_machines_can_force_a_new_cluster(cluster: Cluster) -> None:
     """The containers of the last machine continue to run.
 

@@ -109,7 +109,6 @@ def wait_valid(world, hosts):
     wait_until(lambda: valid() == set(hosts), "the certificates are valid", WAIT_S, 0.5)
 
 
-@pytest.mark.release_check
 def test_each_mode_gets_a_certificate_or_the_cause_and_the_remedy(world):
     deploy(world)
     wait_valid(world, ZONES.keys() - {BLOCKED})

@@ -114,7 +114,6 @@ def test_an_unhealthy_database_is_reported_and_its_successor_is_not_stopped(clus
     assert sorted(dict(tasks(cluster, "crash_db")).values()) == ["failed", "running"]
 
 
-@pytest.mark.release_check
 def test_no_early_check_finds_the_temporary_server_of_a_setup(shell):
     write_database(shell, "early", "{test: pg_isready -U postgres, interval: 1h}", SLOW_SETUP)
     shell.run(f"cd early; {DEPLOY} early")

@@ -12,7 +12,6 @@ from tests.unit.manager.volume_operations.disks import NODES, Disks
 from tests.unit.manager.volume_operations.scenarios import data_of_release
 
 
-@pytest.mark.long_matrix
 @pytest.mark.sweep
 @pytest.mark.parametrize("release", ["0.2.0", "0.3.0"])
 @pytest.mark.parametrize("seed", range(12))
