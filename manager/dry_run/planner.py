@@ -135,7 +135,8 @@ class Planner:
         warnings = list(dict.fromkeys(text for one in services for text in warn(wanted, one)))
         warnings += protection_warnings.warnings(shown(before), wanted, services)
         simulation.speed_up_updates(changed)
-        # A drain keeps the last serving replica until the others have started.
+        # A drain stops a service's last running replica only after its other replicas have
+        # started. No real node starts them here, so the plan would leave the service out.
         simulation.finish_starts({service.id for service, _ in _on_drained_nodes(before, written)})
         simulation.run()
         plan = diff_tasks(shown(before), shown(simulation.view), {*simulation.services, *changed})

@@ -143,7 +143,10 @@ class Simulation:
         self.apply_change(change)
 
     def finish_starts(self, ids: Iterable[str]) -> None:
-        """Let the tasks of these services run that start without an error, and may stay."""
+        """Mark the starting tasks of these services as running.
+
+        Tasks that report an error, and tasks on a node that is drained or down, are left alone.
+        """
 
         def change(tx: Tx) -> None:
             for task in (task for id in sorted(ids) for task in tx.find(Task, service_id=id)):
