@@ -5,10 +5,11 @@ reports a host that is invalid or cannot be reached.
 """
 
 import contextlib
+import socket
 import sys
 
-from cli.client.client import Client, default_host, split_hosts
-from cli.client.errors import CliError
+from cli.client.base_error import CliError
+from cli.client.hosts import default_host, explain_stopped_daemon, split_hosts
 
 
 def start_connection(arguments: list[str]) -> None:
@@ -30,14 +31,14 @@ def start_connection(arguments: list[str]) -> None:
 
             early_login.start(host)
         elif not is_deploy and host.startswith("unix://") and not others:
-            _dial_stdio(Client(host))
+            _dial_stdio(host)
 
 
-def _dial_stdio(client: Client) -> None:
+def _dial_stdio(host: str) -> None:
     from cli.client.stdio_relay import relay_stdio
 
     try:
-        relay_stdio(client)
+        relay_stdio(lambda: _dial(host))
     except BrokenPipeError:
         pass  # the client has gone
     except OSError as error:
@@ -45,3 +46,18 @@ def _dial_stdio(client: Client) -> None:
     except KeyboardInterrupt:
         sys.exit(130)
     sys.exit(0)
+
+
+def _dial(host: str) -> socket.socket:
+    """Connect to the daemon at unix://PATH. Raises CliError.
+
+    It imports nothing, because the daemon may be down for an upgrade that has replaced the modules.
+    """
+    try:
+        with socket.socket(socket.AF_UNIX) as daemon:
+            daemon.setblocking(False)  # or a frozen daemon's full backlog would block it for good
+            daemon.connect(host.removeprefix("unix://"))
+            daemon.setblocking(True)
+            return daemon.dup()
+    except OSError as error:
+        raise CliError(explain_stopped_daemon(host, error)) from error

@@ -206,7 +206,8 @@ def shoal(
     tlskey: str,
 ) -> None:
     """Run containers on a cluster of machines."""
-    from cli.client.client import Client, default_host, split_hosts  # the help needs none of them
+    from cli.client.client import Client  # the help needs none of them
+    from cli.client.hosts import default_host, split_hosts
 
     def note(line: str) -> None:
         if sys.stdout.isatty() and sys.stderr.isatty():  # a progress line may be unfinished

@@ -21,6 +21,10 @@ def directory() -> str:
     return os.path.join(data, "shoal", "dev")
 
 
+def exists() -> bool:
+    return os.path.isdir(directory())
+
+
 def host() -> str:
     """Return the value of SHOAL_HOST for the trial cluster."""
     return f"unix://{directory()}/{API_SOCKET}"

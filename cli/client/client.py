@@ -7,14 +7,13 @@ import contextlib
 import functools
 import json
 import os
-import re
 import socket
 import time
 import urllib.parse
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from cli.client import trial_control
+from cli.client import hosts
 from cli.client.connection import (
     NO_ROUTE,
     PIECE,
@@ -45,7 +44,6 @@ if TYPE_CHECKING:
 
     from cli.client.ssh import SharedSshSession
 
-DEFAULT_HOST = "unix:///run/shoal/shoal.sock"
 _BYTES = "surrogateescape"  # keeps arguments that are not valid in the locale's encoding
 _READING = ("GET", "HEAD")  # HTTP methods that change nothing
 # Seconds to wait for a response, or for its next part. Streams such as logs have no time limit.
@@ -84,7 +82,7 @@ class Client:
         self.hosts = [host]  # all that the user has named
         self._source = source
         # The error for requests that change something; "": they are allowed; None: not checked yet
-        self._refusal = None if source and host != DEFAULT_HOST else ""
+        self._refusal = None if source and host != hosts.DEFAULT_HOST else ""
         self.tls = tls
         self.note = note
         self.watchdog: Watchdog | None = Watchdog(host, self.connection, note)
@@ -390,14 +388,14 @@ class Client:
         found = f"is {name}, not Shoal" if name else "does not say that it is Shoal"
         return (
             f"the daemon at {self.host} (address from {self._source}) {found}: nothing was "
-            f"changed. Give the address of a Shoal daemon with -H, such as: shoal -H {DEFAULT_HOST}"
+            "changed. Give the address of a Shoal daemon with -H, such as: "
+            f"shoal -H {hosts.DEFAULT_HOST}"
         )
 
     def _unreachable(self, error: Exception) -> str:
         if isinstance(error, PermissionError) and self._unix:
             return f"permission denied on {self.host}: run as root, or {_join_group(self._rest)}"
-        why = getattr(error, "strerror", "") or str(error) or "connection closed"
-        why = "there is no socket" if isinstance(error, FileNotFoundError) else why
+        why = hosts.describe_connect_error(error)
         if self.tls is not None and isinstance(error, ConnectionRefusedError):
             return (
                 f"nothing listens at {self.host}: the daemon is down, or your certificate was "
@@ -414,27 +412,9 @@ class Client:
                 "the trial cluster does not run; start it with `shoal dev up`. For another "
                 "cluster, set SHOAL_HOST=ssh://USER@MANAGER"
             )
-        if self.host == DEFAULT_HOST and not self._source and not trial_control.has_daemon():
+        if self.host == hosts.DEFAULT_HOST and not self._source and not hosts.has_daemon():
             return f"cannot reach the daemon at {self.host} ({why}).\n{_FIRST_STEPS}"
-        return (
-            f"cannot reach the daemon at {self.host} ({why}): is shoald running? "
-            "Start it with: shoald"
-        )
-
-
-def default_host() -> tuple[str, str]:
-    """Return the address to use if -H is missing, and the variable that sets it, or ""."""
-    for variable in ("SHOAL_HOST", "DOCKER_HOST"):
-        if host := os.environ.get(variable):
-            return host, variable
-    if trial_control.is_default():
-        return trial_cluster.host(), ""
-    return DEFAULT_HOST, ""
-
-
-def split_hosts(text: str) -> list[str]:
-    """Return the addresses in a list such as ssh://m1,ssh://m2. A path may contain commas, too."""
-    return re.split(r"\s*,\s*(?=\w+://)", text)
+        return hosts.explain_stopped_daemon(self.host, error)
 
 
 def _join_group(path: str) -> str:

@@ -3,18 +3,13 @@
 from collections.abc import Callable
 from typing import TypeVar
 
+from cli.client.base_error import CliError as CliError
 from common import legacy_messages, reason_codes
 from common.readiness_verdict import EXIT_CODES, VerdictState
 from common.reason_codes import Reason
 from common.release_versions import OLDEST_DAEMON, is_older
 
 T = TypeVar("T")
-
-
-class CliError(Exception):
-    """An error for the user. Its text says what is wrong, and what to do unless that is obvious."""
-
-    exit_code = 1
 
 
 class ServicesNotReady(CliError):

@@ -18,7 +18,7 @@ import struct
 import threading
 from collections.abc import Callable
 
-from cli.client.errors import CliError
+from cli.client.base_error import CliError
 
 HELLO = b"GET /_ping HTTP/1.1\r\nHost: localhost\r\nShoal-Multiplex: 1\r\nConnection: close\r\n\r\n"
 WELCOME = b"HTTP/1.1 101 Switching Protocols\r\n\r\n"

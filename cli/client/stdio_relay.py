@@ -5,16 +5,19 @@ import os
 import select
 import socket
 import threading
+from collections.abc import Callable
 
-from cli.client.client import Client
 from cli.client.multiplex import HELLO, WELCOME, Multiplexer, write_all
 
 _CHUNK = 65536
 
 
-def relay_stdio(client: Client) -> None:
-    """Relay until the connection ends. Raises OSError, and CliError before it reads any input."""
-    with client.dial() as daemon:
+def relay_stdio(dial: Callable[[], socket.socket]) -> None:
+    """Relay until the connection ends. `dial` connects to the daemon, or raises CliError.
+
+    Raises OSError, and CliError before it reads any input.
+    """
+    with dial() as daemon:
         begun = _beginning(daemon)
         if begun != HELLO:
             threading.Thread(target=_send_input, args=(daemon, begun), daemon=True).start()
@@ -23,7 +26,7 @@ def relay_stdio(client: Client) -> None:
                 write_all(1, data)
             return
     write_all(1, WELCOME)
-    Multiplexer(0, 1).run_server(client.dial)
+    Multiplexer(0, 1).run_server(dial)
 
 
 def _beginning(daemon: socket.socket) -> bytes:

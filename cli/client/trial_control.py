@@ -1,29 +1,13 @@
-"""Finds the trial cluster of `shoal dev`, and talks to its supervisor."""
+"""Talks to the supervisor of the trial cluster of `shoal dev`."""
 
 import json
-import os
 import socket
 from typing import Any
 
 from cli.client.errors import CliError
 from common import trial_cluster
 
-_DAEMON_DIRECTORIES = ("/run/shoal", "/var/lib/shoal")
 _STATUS_S = 120
-
-
-def exists() -> bool:
-    return os.path.isdir(trial_cluster.directory())
-
-
-def has_daemon() -> bool:
-    """Whether this computer is a node. Its commands go nowhere else while its daemon is down."""
-    return any(map(os.path.exists, _DAEMON_DIRECTORIES))
-
-
-def is_default() -> bool:
-    """Whether commands without a host go to the trial cluster."""
-    return exists() and not has_daemon()
 
 
 def ask(action: str, **fields: object) -> dict[str, Any] | None:

@@ -5,7 +5,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from cli.client.client import DEFAULT_HOST
+from cli.client.hosts import DEFAULT_HOST
 from cli.migrate.state import RECORD, STOPPED, Json, OriginalPlacement, TaskLocation, spec_labels
 from common.model.extension_labels import (
     AUTOSCALE,

@@ -12,8 +12,8 @@ from typing import Any
 import click
 
 from cli.client import trial_control
-from cli.client.client import default_host
 from cli.client.errors import CliError
+from cli.client.hosts import default_host
 from cli.output import format as fmt
 from cli.waiting.trial_addresses import show_ports
 from common import trial_cluster
@@ -98,7 +98,7 @@ def status() -> None:
 def rm() -> None:
     """Delete the trial cluster, with its images and volumes."""
     _check_computer()
-    has_existed = trial_control.exists()
+    has_existed = trial_cluster.exists()
     _run_lab("remove")
     click.echo("The trial cluster is deleted." if has_existed else "There is no trial cluster.")
 
@@ -127,7 +127,7 @@ def _check_computer() -> None:
 
 def _require_cluster() -> None:
     _check_computer()
-    if not trial_control.exists():
+    if not trial_cluster.exists():
         raise CliError("there is no trial cluster; create one with: shoal dev up")
 
 

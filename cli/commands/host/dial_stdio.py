@@ -14,4 +14,4 @@ def dial_stdio(client: Client) -> None:
 
     Clients with an address such as ssh://HOST run this on HOST.
     """
-    relay_stdio(client)
+    relay_stdio(client.dial)

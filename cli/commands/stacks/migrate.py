@@ -8,8 +8,9 @@ from typing import Any
 
 import click
 
-from cli.client.client import DEFAULT_HOST, Client
+from cli.client.client import Client
 from cli.client.errors import ApiError, CliError
+from cli.client.hosts import DEFAULT_HOST
 from cli.commands.host.require_linux import require_linux
 from cli.flags.flag_types import DURATION
 from cli.output import format as fmt

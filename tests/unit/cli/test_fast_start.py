@@ -9,6 +9,7 @@ import pytest
 from cli import fast_start
 from cli.client import early_login
 from cli.client.client import Client
+from cli.client.errors import CliError
 from cli.client.multiplex import HELLO, WELCOME
 from lab import process
 from tests.support.paths import ROOT
@@ -63,7 +64,7 @@ def test_a_mistyped_deployment_ends_its_early_login(programs, askpass):
     assert ssh is None or ssh.wait(30)
 
 
-def test_dial_stdio_does_not_import_click(programs, tmp_path):
+def test_dial_stdio_imports_neither_click_nor_the_client(programs, tmp_path):
     with served(tmp_path, SHOAL) as daemon:
         env = os.environ | {"SHOAL_HOST": daemon.host, "PYTHONPROFILEIMPORTTIME": "1"}
         command = [programs / "shoal", "system", "dial-stdio"]
@@ -71,3 +72,13 @@ def test_dial_stdio_does_not_import_click(programs, tmp_path):
     assert done.stdout == WELCOME
     assert b"stdio_relay" in done.stderr
     assert b"click" not in done.stderr
+    assert b"cli.client.errors" not in done.stderr
+
+
+def test_dial_stdio_explains_a_daemon_that_stops_during_the_session(programs, tmp_path):
+    with served(tmp_path, SHOAL):
+        client = Client(f"ssh://node{tmp_path}/api.sock")
+        assert client.get("/info")["Name"] == "x"
+        (tmp_path / "api.sock").rename(tmp_path / "away.sock")
+        with pytest.raises(CliError, match="is shoald running"):
+            client.get("/info")

@@ -16,8 +16,9 @@ from unittest.mock import Mock
 import pytest
 
 from cli.client import failover, multiplex, tls, watchdog
-from cli.client.client import Client, split_hosts
+from cli.client.client import Client
 from cli.client.errors import CliError, ConnectionLost
+from cli.client.hosts import split_hosts
 from cli.client.terminal import exec_exit_code
 from cli.console.daemon_client import DaemonClient
 from cli.console.socket_proxy import proxy_daemon_socket

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from cli.client import client as client_module
+from cli.client import hosts
 from cli.client.client import ApiError, Client, CliError
 from tests.unit.cli.fake_daemon import CHANGES, SHOAL, FakeDaemon, run, served
 
@@ -82,7 +83,7 @@ def test_the_daemon_at_the_default_socket_is_not_checked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with served(tmp_path, SHOAL) as daemon:
-        monkeypatch.setattr(client_module, "DEFAULT_HOST", daemon.host)
+        monkeypatch.setattr(hosts, "DEFAULT_HOST", daemon.host)
         assert run("rm a", SHOAL_HOST="", DOCKER_HOST="").exception is None
         assert run(f"-H {daemon.host} rm b").exception is None
         assert daemon.asked == [("DELETE", "/containers/a"), ("DELETE", "/containers/b")]

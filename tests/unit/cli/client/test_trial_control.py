@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from cli.client import client, trial_control
+from cli.client import hosts, trial_control
 from cli.main import shoal
 from cli.waiting.trial_addresses import route_url
 from common import trial_cluster
@@ -19,8 +19,8 @@ def bare_computer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
     monkeypatch.delenv("SHOAL_HOST", raising=False)
     monkeypatch.delenv("DOCKER_HOST", raising=False)
-    monkeypatch.setattr(client, "DEFAULT_HOST", f"unix://{tmp_path}/none")
-    monkeypatch.setattr(trial_control, "_DAEMON_DIRECTORIES", [tmp_path / "state"])
+    monkeypatch.setattr(hosts, "DEFAULT_HOST", f"unix://{tmp_path}/none")
+    monkeypatch.setattr(hosts, "_DAEMON_DIRECTORIES", [tmp_path / "state"])
 
 
 def error_of(line: str) -> str:
@@ -28,14 +28,14 @@ def error_of(line: str) -> str:
 
 
 def test_a_host_or_a_stopped_daemon_comes_before_the_trial_cluster(tmp_path, monkeypatch) -> None:
-    assert client.default_host() == (client.DEFAULT_HOST, "")
+    assert hosts.default_host() == (hosts.DEFAULT_HOST, "")
     os.makedirs(trial_cluster.directory())
-    assert client.default_host() == (trial_cluster.host(), "")
+    assert hosts.default_host() == (trial_cluster.host(), "")
     monkeypatch.setenv("DOCKER_HOST", "unix:///other")
-    assert client.default_host() == ("unix:///other", "DOCKER_HOST")
+    assert hosts.default_host() == ("unix:///other", "DOCKER_HOST")
     monkeypatch.delenv("DOCKER_HOST")
     (tmp_path / "state").mkdir()
-    assert client.default_host() == (client.DEFAULT_HOST, "")
+    assert hosts.default_host() == (hosts.DEFAULT_HOST, "")
 
 
 def test_only_a_computer_without_a_daemon_is_told_the_first_steps(tmp_path: Path) -> None:

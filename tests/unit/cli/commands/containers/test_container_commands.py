@@ -7,8 +7,9 @@ from typing import Any
 import click
 import pytest
 
-from cli.client.client import Client, default_host
+from cli.client.client import Client
 from cli.client.errors import ApiError, CliError
+from cli.client.hosts import default_host
 from cli.commands.containers import container_run, container_stats
 from cli.flags import cluster_volume, container_create, flag_types, network, resource_limits
 from cli.output.command_helpers import explicit_flags as given
