@@ -45,12 +45,14 @@ class SharedImageSource:
         self._nodes = list(nodes)
         self._ask = ask
         self._local = local
+        self._manifests: dict[str, bytes] = {}  # a manager reads them first, and then keeps them
 
     async def resolve_digest(self, target: str) -> str:
         return ""  # so that callers ask for the manifest, which shows whether a node has the image
 
     async def manifest(self, target: str) -> tuple[str, bytes]:
-        return target, await self._small(target, manifests.MAX_MANIFEST)
+        self._manifests[target] = await self._small(target, manifests.MAX_MANIFEST)
+        return target, self._manifests[target]
 
     async def read_blob(self, descriptor: Descriptor) -> bytes:
         return await self._small(descriptor.digest, manifests.MAX_CONFIG)
@@ -58,6 +60,9 @@ class SharedImageSource:
     async def download_blob(self, descriptor: Descriptor, path: Path, report: Report) -> None:
         if own := await read_in_thread(self._local, descriptor.digest):
             await run_in_thread_shielded(_link, own, path)
+            return
+        if data := self._manifests.get(descriptor.digest):
+            await run_in_thread_shielded(_write, data, path)
             return
 
         async def from_node(node: ImagePeer) -> None:
@@ -116,6 +121,12 @@ class SharedImageSource:
 def _check(found: str, wanted: str) -> None:
     if found != wanted:
         raise Invalid(f"its copy of {wanted[:19]} is damaged")
+
+
+def _write(data: bytes, target: Path) -> None:
+    target.unlink(missing_ok=True)  # it may be a link to another file
+    with translate_disk_full(target.parent):
+        target.write_bytes(data)
 
 
 def _link(source: Path, target: Path) -> None:

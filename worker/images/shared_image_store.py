@@ -185,8 +185,7 @@ class SharedImageStore:
 
     def _is_sound(self, path: Path, digest: str) -> bool:
         try:
-            info = path.stat()
-            key = info.st_dev, info.st_ino, info.st_size, info.st_mtime_ns
+            key = _file_key(path.stat())
             if self._digests.get(key) != digest and file_digest(path) != digest:
                 return False
         except OSError:
@@ -204,12 +203,14 @@ class SharedImageStore:
         new = path.with_suffix(".new")
         await run_in_thread_shielded(lambda: new.unlink(missing_ok=True))
         await source.download_blob(part, new, report)
-        await run_in_thread_shielded(self._adopt, new, path)
+        await run_in_thread_shielded(self._adopt, new, part.digest)
 
-    def _adopt(self, new: Path, path: Path) -> None:
+    def _adopt(self, new: Path, digest: str) -> None:
+        """Keep a file whose digest its source has checked."""
         with translate_disk_full(self._directory), new.open("rb") as file:
             os.fsync(file.fileno())
-            new.replace(path)
+            self._digests[_file_key(os.fstat(file.fileno()))] = digest
+            new.replace(self.blob_path(digest))
             atomic_files.sync_directory(self._blobs)
 
     def _note(self, digest: str, parts: list[Descriptor], now: float) -> None:
@@ -249,6 +250,10 @@ async def image_descriptors(name: Reference, source: ImageSource) -> list[Descri
             raise Invalid(f"the index of {name.familiar_name} points to another index")
         parts += [manifest.config, *manifest.layers]
     return list({part.digest: part for part in parts}.values())
+
+
+def _file_key(info: os.stat_result) -> tuple[int, int, int, int]:
+    return info.st_dev, info.st_ino, info.st_size, info.st_mtime_ns
 
 
 def _hex(digest: str) -> str:

@@ -1,8 +1,10 @@
 """Tests shared images between stores that read each other's files."""
 
 import asyncio
+import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -10,9 +12,11 @@ from common.config import DaemonConfig
 from common.docker.image_reference import parse
 from common.errors import Invalid, NotFound, Unavailable
 from common.model.image import RegistryAuth
+from common.protocol.layer_peers import ImagePeer
 from tests.unit.worker.images.sample_images import imported
 from worker.images.image_service import ImageService
 from worker.images.shared_image_store import KEPT_S
+from worker.images.store.content_store import file_digest
 
 pytestmark = pytest.mark.real_time
 NAME = parse("shoal.invalid/web")
@@ -49,6 +53,43 @@ async def test_a_manager_keeps_all_platforms_until_nothing_needs_them(images: Im
     assert not [*images.shared.blob_path(name.digest).parent.iterdir()]
     with pytest.raises(NotFound, match="deploy its stack again"):
         await images.pull(name.full_name, platform="linux/amd64")
+
+
+async def test_a_fetched_file_is_read_again_only_after_a_change(images, monkeypatch) -> None:
+    name = await images.write_shared_manifest([await imported(images, "linux/amd64")], NAME)
+    own = images.shared_source(name, [], no_node)
+
+    async def download_blob(part, path, _):
+        path.write_bytes(images.shared.find_local_blob(part.digest).read_bytes())
+
+    monkeypatch.setattr(own, "download_blob", download_blob)
+    await images.shared.fetch_image(name, own, 0.0)
+    copy = images.shared.blob_path(name.digest)
+    monkeypatch.setattr("worker.images.shared_image_store.file_digest", lambda _: "another")
+    assert images.shared.find_local_blob(name.digest) == copy
+    copy.write_bytes(b"damaged")
+    assert images.shared.find_local_blob(name.digest) != copy
+
+
+async def test_a_manager_asks_once_for_each_file(images, tmp_path) -> None:
+    name = await images.write_shared_manifest([await imported(images, "linux/amd64")], NAME)
+    other, asked = ImageService(DaemonConfig(state_dir=tmp_path / "other")), []
+    peer = ImagePeer(node_id="m1", address="m1", has=True)
+
+    @contextlib.asynccontextmanager
+    async def ask(node, digest, offset, whole):
+        asked.append(digest)
+        body = images.serve_layer(digest, offset, whole=whole)
+        yield SimpleNamespace(content=SimpleNamespace(iter_any=lambda: body), content_length=None)
+
+    async with contextlib.AsyncExitStack() as stack:
+        await other.open()
+        stack.push_async_callback(other.close)
+        source = other.shared_source(name, [peer], ask)
+        await other.shared.fetch_image(name, source, 0.0)
+    assert len(asked) == len(set(asked)) == 3  # the manifest, the configuration and the layer
+    for digest in asked:
+        assert file_digest(other.shared.blob_path(digest)) == digest
 
 
 async def test_no_registry_is_asked_for_a_shared_name(images: ImageService) -> None:
