@@ -14,7 +14,6 @@ start of the command. A client sends 50 requests a second, each on a new connect
 
 import argparse
 import contextlib
-import datetime as dt
 import itertools
 import json
 import operator
@@ -35,6 +34,7 @@ from typing import Any, NamedTuple
 
 from bench.delay_relay import DelayRelay
 from bench.docker_swarm import DockerCluster
+from bench.release_steps import TRACED, steps
 from cli.commands.images.digest_cache import SETTLED_S
 from lab import images
 from lab.api import wait_until
@@ -58,21 +58,6 @@ HEALTHCHECK = {
     "start_period": "20s",
     "start_interval": "250ms",
 }
-# The program `shoal`, which notes when it sends each request, and when the answer begins
-TRACED = """
-import time
-from cli.client.connection import Connection
-from cli.start import main
-
-def request(self, method, url, *more, send=Connection.request):
-    began, answer = time.time(), send(self, method, url, *more)
-    with open("requests", "a") as log:
-        log.write(f"{began} {time.time()} {method} {url}\\n")
-    return answer
-
-Connection.request = request
-main()
-"""
 FIRST, ONLY, ENDED = "the new code answers", "only the new code answers", "the command has ended"
 
 
@@ -220,25 +205,6 @@ def compose_site(cluster: DockerCluster, large: bool, buildx: Path | None) -> Si
     return Site(shell, {"ports": ["80:80"]}, command, large)
 
 
-def in_cluster(cluster: Cluster, began: float) -> dict[str, float]:
-    """Return the moments of the last deployment that Shoal's objects tell."""
-
-    def after(text: str) -> float:
-        return dt.datetime.fromisoformat(text).timestamp() - began
-
-    api, found = cluster.machines[0].api, {}
-    machines = {node["ID"]: node["Description"]["Hostname"] for node in cluster.nodes()}
-    tasks = api.get("/tasks", filters={"service": ["app_web"], "desired-state": ["running"]})
-    for number, task in enumerate(sorted(tasks, key=lambda task: after(task["CreatedAt"])), 1):
-        id = task["Status"]["ContainerStatus"]["ContainerID"]
-        container = cluster.machine(machines[task["NodeID"]]).api.get(f"/containers/{id}/json")
-        found[f"task {number} exists"] = after(task["CreatedAt"])
-        found[f"task {number} has its image"] = after(container["Created"])
-        found[f"task {number} has started"] = after(container["State"]["StartedAt"])
-        found[f"task {number} is healthy"] = after(task["Status"]["Timestamp"])
-    return found
-
-
 def disk_use(*paths: Path) -> int:
     """Return the bytes that these files and directories take of the disk."""
     return int(subprocess.check_output(["du", "-scB1", *paths]).split()[-2])
@@ -286,23 +252,6 @@ def build_began(site: Site) -> float:
     """Return when the last deployment had scanned its files, and asked for the build."""
     requests = map(str.split, (site.shell.home / "requests").read_text().splitlines())
     return min(float(at) for at, _, _, url in requests if url.partition("?")[0].endswith("/build"))
-
-
-def in_command(site: Site, began: float) -> dict[str, float]:
-    """Return the moments of the last deployment that the command's requests tell."""
-    moments: dict[str, float] = {}
-    for line in (site.shell.home / "requests").read_text().splitlines():
-        sent, answered, _, url = line.split()
-        sent_s = float(sent) - began
-        moments.setdefault("the command has logged in", sent_s)
-        if "checkOnly" in url:
-            moments["the stack is read"] = sent_s
-            moments["the leader has checked it"] = float(answered) - began
-        elif url.startswith("/build?"):
-            moments["the sources are read"] = sent_s
-        elif url.startswith("/shoal/images/share"):
-            moments["one manager has the image"] = sent_s
-    return moments
 
 
 def check_programs(*more: str) -> None:
@@ -426,8 +375,7 @@ def main() -> None:
             uses = [image_disk_use(cluster)]
             for number in range(options.times):
                 shoal.append(done := own_site.deploy(f"change {delay} {number}"))
-                done.moments.update(in_cluster(cluster, done.began))
-                done.moments.update(in_command(own_site, done.began))
+                done.moments.update(steps(cluster, own_site.shell.home, done.began))
                 uses.append(image_disk_use(cluster))
                 compose.append(peer_site.deploy(f"change {delay} {number}"))
             print(f"\nround trip of {delay} ms")
