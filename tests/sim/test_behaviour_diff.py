@@ -40,6 +40,7 @@ def rename_kept_volumes(patch):
 
 
 def set_each_dump_aside(patch):
+    patch.setattr("worker.agent.redis_dumps.writing_program", lambda _: "redis")  # of any text
     patch.setattr("worker.agent.redis_dumps.is_too_new", lambda *_: True)
 
 
