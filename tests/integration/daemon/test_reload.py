@@ -43,6 +43,7 @@ def test_sighup_loads_valid_settings_and_locks_no_manager(cluster: Cluster) -> N
     one.stop_daemon()
     one.start_daemon()
     assert one.api.get("/info")["Swarm"]["LocalNodeState"] == "locked"
+    one.api.post("/swarm/leave", force=True)  # the next tests use the same machine
 
 
 def test_a_reload_with_a_wrong_setting_keeps_the_daemon_running(cluster: Cluster) -> None:

@@ -108,7 +108,8 @@ def test_a_path_that_a_node_has_is_bound_from_every_checkout(lab, tmp_path):
     plan = shoal(lab, bob, "stack", "plan", "--resolve-image=never", "blog")
     assert f"./data: bind mount of {ann}/data on m2" in plan
     assert "Nothing differs" in plan
-    shoal(lab, bob, *DEPLOY, "--path=./data=volume", "blog")
+    # The directory counts as data, unless pytest has put it below /tmp.
+    shoal(lab, bob, *DEPLOY, "--path=./data=volume", "--accept-losses", "blog")
     assert shoal(lab, bob, "service", "exec", "blog_web", "ls", "/data") == ""
     shoal(lab, bob, "stack", "rollback", "blog")
     assert "Nothing differs" in shoal(lab, bob, *DEPLOY, "blog")
