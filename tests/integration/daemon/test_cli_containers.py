@@ -172,10 +172,14 @@ def test_commands_handle_a_closed_or_full_output(
 
 
 def test_run_pulls_an_image_as_pull_and_platform_say(shoal: Docker) -> None:
-    """There is no registry in this test, so each pull fails."""
-    assert "No such image" in shoal.refused("run", "--pull", "never", "nosuch", "true")
-    assert "registry" in shoal.refused("run", "--pull", "always", BOX, "true")
-    assert "registry" in shoal.refused("run", "--platform", "linux/s390x", BOX, "true")
+    """Nothing listens at the registry's address, so each pull fails."""
+    image = "127.0.0.1:1/box:1"
+    shoal("image", "tag", BOX, image)
+    assert "No such image" in shoal.refused("run", "--pull", "never", "127.0.0.1:1/nosuch", "true")
+    assert "registry" in shoal.refused("run", "--pull", "always", image, "true")
+    assert "registry" in shoal.refused("run", "--platform", "linux/s390x", image, "true")
+    shoal("run", "--rm", image, "true")
+    shoal("image", "rm", image)
 
 
 def test_run_dit_and_exec_dit_need_no_terminal(shoal: Docker) -> None:

@@ -104,9 +104,8 @@ def test_the_package_can_be_installed_upgraded_and_purged(system: OtherSystem) -
 
 
 def test_the_package_says_what_is_missing_and_outlives_a_newer_python(system: OtherSystem) -> None:
-    system.run(
-        "rm", "-f", "/usr/bin/py3compile"
-    )  # takes most of the time, and the first test runs it
+    # Compiling takes most of the time, and the first test checks it.
+    system.run("rm", "-f", "/usr/bin/py3compile")
     system.run("rm", "-f", "/usr/sbin/haproxy", "/usr/bin/restic", "/usr/sbin/iptables")
     said = system.run(*_DPKG, "--install", "/tmp/shoal.deb")
     assert re.findall(r"run: apt install (\w+)", said) == ["haproxy", "restic", "iptables"]
