@@ -8,7 +8,6 @@
 4. An edit arrives, or stays visible.
 """
 
-import copy
 import dataclasses
 import itertools
 from collections.abc import Mapping
@@ -33,7 +32,7 @@ class Notes:
 
     directory: Path | None = None
     env_files: Mapping[str, Mapping[str, str]] = dataclasses.field(default_factory=dict)
-    ignored: frozenset[str] = frozenset()  # counts while the env files stay as they are
+    ignored: frozenset[str] = frozenset()  # counts while production's env files stay as they are
     from_shell: frozenset[str] = frozenset()  # counts if no file has them
 
 
@@ -101,7 +100,9 @@ class Judge:
         last = self.current.notes
         if not self.is_healthy or last.directory != checkout.directory:
             last = Notes()
-        if last.env_files == checkout.env_files:
+        used = checkout.env_files.keys() & map(checkout.layout.env_file, NAMES)
+        env_files = {path: dict(checkout.env_files[path]) for path in used}
+        if last.env_files == env_files:
             command.named_before = last.ignored
         lines = [line for line in command.output.splitlines() if "shell" in line]
         named = {name for name in command.shell if any(name in line for line in lines)}
@@ -113,7 +114,6 @@ class Judge:
         ignored = frozenset(
             name for name in differing if command.mentions(name) or name in command.named_before
         )
-        env_files = copy.deepcopy(checkout.env_files)
         return Notes(checkout.directory, env_files, ignored, frozenset(named))
 
     def _went_back_by_itself(self, command: Command, outcome: Outcome, failed: Files) -> None:
