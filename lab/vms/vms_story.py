@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import click
 
+from common.package_versions import release_of
 from common.release_versions import release_in_engine_version
 from common.version import VERSION
 from lab import images
@@ -146,7 +147,7 @@ class _Story:
         for machine in self._cluster.machines:
             installed = machine.exec("dpkg-query", "--show", "shoal").split()[-1]
             running = release_in_engine_version(machine.api.get("/version")["Version"])
-            if {installed, running} != {wanted}:
+            if {release_of(installed), running} != {wanted}:
                 raise LabError(f"{machine.name} has {installed} and runs {running}, not {wanted}")
 
     def _deploy_and_roll_back(self) -> None:
@@ -163,7 +164,8 @@ class _Story:
             self._scenario.wait_running(REPLICAS)
         machines = self._cluster.machines
         with self._step("rolling update", machines):
-            self._shoal("service", "update", "--detach", "--image", images.web_name(2), SERVICE)
+            image = ("--no-resolve-image", "--image", images.web_name(2))
+            self._shoal("service", "update", "--detach", *image, SERVICE)
             self._scenario.wait_updated()
         self._lose_power()
         first, *others = machines
