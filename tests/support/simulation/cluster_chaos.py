@@ -245,14 +245,15 @@ class Checks:
     def _has_another(self, service: Service, new: Task) -> bool:
         """Whether the slot of `new` has a running task of an older spec, which `new` replaces.
 
-        A task on a node that is down serves nobody, so an update goes on without its slot.
+        A task on a node that is down serves nobody, so an update goes on without its slot. A task
+        on a drained node gets its successor from the drain.
         """
         view = self._view
         return any(
             task.status.state is S.RUNNING
             and task.desired_state is S.RUNNING
             and task.spec_version != service.spec_version
-            and not node_is_down(view.get(Node, task.node_id))
+            and _keeps_tasks(view.get(Node, task.node_id))
             for task in view.find(Task, slot=(service.id, new.slot))
         )
 
@@ -348,6 +349,11 @@ def _unsettled(service: Service, tasks: list[Task]) -> list[str]:
     if len(slots) == len(set(slots)) == len(active) == replicas and right:
         return []
     return [f"{name}: {replicas} wanted, there are {[(t.slot, t.status.state) for t in active]}"]
+
+
+def _keeps_tasks(node: Node | None) -> bool:
+    is_drained = node is not None and node.spec.availability is Availability.DRAIN
+    return not (is_drained or node_is_down(node))
 
 
 def _starts_first(service: Service) -> bool:
