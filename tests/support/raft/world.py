@@ -113,7 +113,8 @@ class Checker:
         self.acknowledged: dict[bytes, int] = {}
         # index and term of an entry -> term of the entry before it, and the entry
         self._logs: dict[tuple[int, int], tuple[int, Entry]] = {}
-        self._committed_terms: dict[int, int] = {}
+        # index of a committed entry -> its term, and the term of the member that applied it first
+        self._committed_terms: dict[int, tuple[int, int]] = {}
 
     def note(self, what: str) -> None:
         now = asyncio.get_running_loop().time()
@@ -150,12 +151,14 @@ class Checker:
             self.note(f"{node} leads term {raft.term}")
             first = self.leaders.setdefault(raft.term, node)
             self.require(first == node, f"election safety: {first}, {node} lead {raft.term}")
-            for index, term in self._committed_terms.items():
+            for index, (term, committed_in) in self._committed_terms.items():
                 has = raft.log.term_at(index) == term or index <= raft.log.base_index
-                self.require(has or term > raft.term, f"leader completeness: {node} lacks {index}")
+                # Late votes can elect a leader of an old term, which cannot commit anything.
+                is_stale = raft.term < committed_in
+                self.require(has or is_stale, f"leader completeness: {node} lacks {index}")
         log = raft.log
         for index in range(max(self._highest + 1, log.base_index), log.applied + 1):
-            self._committed_terms[index] = log.term_at(index) or 0
+            self._committed_terms[index] = log.term_at(index) or 0, raft.term
 
     @property
     def _highest(self) -> int:
