@@ -3,6 +3,7 @@
 #   python3, python3-venv      run Shoal; pip needs ca-certificates
 #   iproute2, busybox-static   the lab's machines and images
 #   nftables, conntrack        show the kernel's firewall rules and connections
+#   ethtool                    turns checksum offload off in front of a lab's NAT router
 #   iptables, firewalld        the firewalls of other programs; firewalld needs dbus-daemon
 #   procps                     sysctl; and ps, for `docker top` with options
 #   docker.io, docker-cli      the docker command, as a client
@@ -56,6 +57,7 @@ if [ "${1:-}" != base ]; then
 fi
 if [ "${1:-}" != base ] && [ "${1:-}" != test ]; then
     need conntrack conntrack
+    need ethtool ethtool
     need iptables-nft iptables
     need firewalld firewalld
     need docker-registry docker-registry

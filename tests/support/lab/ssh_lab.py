@@ -233,6 +233,10 @@ def put_behind_nat(cluster: Cluster, machine: Machine) -> None:
     cluster.switch.run(["sh", "-ec", router], stdin=rules.encode())
     own = f"ip address add {net}.2/24 dev eth0; ip route add default via {net}.1"
     machine.exec("sh", "-ec", f"ip -4 address flush dev eth0; {own}")
+    # A real router gets finished checksums. A veth pair passes them on unfinished, and the kernel's
+    # NAT then corrupts the outer checksum of a VXLAN packet.
+    for sender in cluster.machines:
+        sender.exec("ethtool", "--offload", "eth0", "tx", "off")
 
 
 def small_package(
