@@ -276,12 +276,13 @@ def advance(
     if not waits:
         obstacle = _replace_next(context, task_plan, waiting, free)
         waits = held or unplaced or (_lost_node_wait(context, busy) if taken else obstacle)
-    if task_plan.is_partial and waits.reason in NODE_WAITS:
-        # Only a full pass stores this reason. Otherwise, full and partial passes could overwrite
-        # each other's reasons for ever.
+    explained = _with_wait_reason(service, waits)
+    if task_plan.is_partial and explained != service:
+        # Only a full pass changes the reason. A partial pass sees other slots, so the two could
+        # overwrite each other's reasons for ever.
         task_plan.needs_full_pass = True
     else:
-        service = _with_wait_reason(service, waits)
+        service = explained
     if waiting or busy or task_plan.is_partial or any(_needs_update(context, s) for s in unheard):
         return service
     return _finish(context, task_plan, slots, service)

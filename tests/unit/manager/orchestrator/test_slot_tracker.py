@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from common.model.node import NodeState
+from common.model.node import Availability, Node, NodeState
 from common.model.service import UpdateConfig
 from common.model.task import SECOND, Task, TaskState
 from manager.orchestrator import orchestrator, update
@@ -121,3 +121,30 @@ async def test_a_rollback_completes_only_when_no_slot_has_the_new_spec(world: Wo
     await world.update(service, image="web:2")
     await world.state(service, "rollback_completed")
     assert running(world.tasks(service.id), "web:2") == []
+
+
+@pytest.mark.parametrize("order", ["start-first", "stop-first"])
+async def test_an_update_whose_tasks_find_no_node_keeps_one_reason(
+    full_world: World, monkeypatch: pytest.MonkeyPatch, order: str
+) -> None:
+    """A pass over some slots must not overwrite the reason that the pass over all has stored."""
+    config = UpdateConfig(order=order, monitor=SECOND // 2)
+    service = await full_world.create(replicas=orchestrator.LARGE, update=config)
+    await full_world.all_running(service, orchestrator.LARGE)
+    reasons, advance = [], update.advance
+
+    def recorded(context, task_plan, updatable):
+        result = advance(context, task_plan, updatable)
+        if result.update_status != context.service.update_status:
+            reasons.append(result.update_status.message)
+        # Endless writes would keep the virtual time from advancing.
+        return result if len(reasons) < 100 else context.service
+
+    for node in full_world.store.view().find(Node):
+        await full_world.node(node.id, availability=Availability.DRAIN)
+    await asyncio.sleep(0.1)
+    monkeypatch.setattr(update, "advance", recorded)
+    await full_world.update(service, image="web:2")
+    await asyncio.sleep(60)
+    assert len(reasons) == len(set(reasons))
+    assert "waits for task web.1: no suitable node" in reasons[-1]
