@@ -278,8 +278,8 @@ def advance(
         waits = held or unplaced or (_lost_node_wait(context, busy) if taken else obstacle)
     explained = _with_wait_reason(service, waits)
     if task_plan.is_partial and explained != service:
-        # Only a full pass changes the reason. A partial pass sees other slots, so the two could
-        # overwrite each other's reasons for ever.
+        # This pass has checked only some replicas, so leave the status message to one that checks
+        # all. If both wrote it, each write would start another pass, without end.
         task_plan.needs_full_pass = True
     else:
         service = explained
