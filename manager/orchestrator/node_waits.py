@@ -147,6 +147,14 @@ def waits_out_loss_grace(context: ServiceContext, slot: Slot) -> bool:
     )
 
 
+def is_stranded(context: ServiceContext, task: Task) -> bool:
+    """Whether a long loss grace keeps `task` on a node that went down before the task was up."""
+    if LOSS_GRACE not in context.service.spec.labels or task.status.state >= TaskState.RUNNING:
+        return False
+    until = eviction_time(context, context.node(task.node_id))
+    return bool(until and is_on_down_node(context, task) and _is_long_wait(context, task, until))
+
+
 def _is_long_wait(context: ServiceContext, task: Task, until: dt.datetime) -> bool:
     """Whether `until` is the end of a loss grace that is longer than the usual one."""
     node = context.node(task.node_id)

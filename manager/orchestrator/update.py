@@ -352,9 +352,13 @@ def _renew_held_task(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -
 
 def _is_set_aside(context: ServiceContext, slot: Slot) -> bool:
     """Whether only a long loss grace keeps a new task of `slot` from starting."""
-    if not (slot.active and node_waits.waits_out_loss_grace(context, slot)):
+    if not slot.active:
         return False
     task = slot.active[0]
+    if node_waits.is_stranded(context, task) and not _dirty(context, task):
+        return context.capacity(task.slot) > 0
+    if not node_waits.waits_out_loss_grace(context, slot):
+        return False
     if restart.follows_lost_task(context, slot, task):
         return True
     return not is_start_first(context.service) and context.capacity(task.slot) > 0
@@ -407,6 +411,8 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> Cause:
             # A loss grace may outlast the time that the new task has for its start.
             begins_again = stop_first and obstacle.reason is Reason.NODE_DOWN
             surplus = [task for task in clean if begins_again or task is not best]
+        if node_waits.is_stranded(context, best):
+            surplus = clean  # the old task stays, and the update begins again on another node
         for task in surplus:
             task_plan.set_desired_state(task, TaskState.SHUTDOWN)
         gaps.record(task_plan.slots()[slot.key])

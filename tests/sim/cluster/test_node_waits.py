@@ -6,9 +6,11 @@ import json
 import pytest
 
 from common.model.node import Node
+from common.model.task import Task, TaskState
 from common.reason_codes import Reason
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.registry import Program
+from tests.support.waiting import until
 
 CREATE = "service create --name web --update-order stop-first"
 
@@ -60,6 +62,41 @@ async def test_a_loss_grace_holds_up_only_its_replica_until_it_is_overruled(way_
         assert "shoal node drain w1" in result.output
         await cluster.shoal(way_out)
         await cluster.until(lambda: images(cluster) == ["web:2"] * 3, 3)
+
+
+@pytest.mark.long_matrix
+@pytest.mark.parametrize("mode", ["--replicas 6", "--mode global"])
+@pytest.mark.parametrize("order", ["stop-first", "start-first"])
+@pytest.mark.parametrize("is_announced", [True, False])
+@pytest.mark.parametrize("state", [TaskState.ASSIGNED, TaskState.READY, TaskState.STARTING])
+async def test_an_update_goes_on_past_a_new_task_that_a_loss_grace_keeps_on_a_down_node(
+    state, is_announced, order, mode
+):
+    async with simulated_cluster(workers=2) as cluster:
+        cluster.registry.push("web:1", Program(stop_s=2))
+        cluster.registry.push("web:2", Program(boot_s=2))
+        options = f"{mode} --update-order {order} --loss-grace 1h"
+        health = "--health-cmd true --health-interval 1s"
+        await cluster.shoal(f"service create --name web {options} {health} web:1")
+        replicas, lost = len(cluster.running("web")), cluster["w1"]
+        old = {task.id for task in cluster.view().all(Task)}
+
+        def has_new_task():
+            tasks = cluster.view().find(Task, node_id=lost.node_id)
+            return any(task.id not in old and task.status.state >= state for task in tasks)
+
+        async with asyncio.TaskGroup() as group:
+            update = group.create_task(cluster.shoal("service update --image web:2 web"))
+            await until(has_new_task, deadline_s=60, period_s=0.002)
+            if is_announced:
+                await lost.shut_down()
+            else:
+                lost.power_off()
+            await cluster.until(update.done, 90)
+        assert set(images(cluster)) == {"web:2"}
+        assert len(images(cluster)) >= replicas * 2 // 3
+        await lost.start()
+        await cluster.until(lambda: images(cluster) == ["web:2"] * replicas, 60)
 
 
 async def test_a_successor_that_gets_its_node_late_still_has_to_open_its_port():
