@@ -356,7 +356,8 @@ def _is_set_aside(context: ServiceContext, slot: Slot) -> bool:
         return False
     task = slot.active[0]
     if node_waits.is_stranded(context, task) and not _dirty(context, task):
-        return context.capacity(task.slot) > 0
+        # With room for only one replica, the last that serves would stop for an untried spec.
+        return context.capacity(task.slot) > 1
     if not node_waits.waits_out_loss_grace(context, slot):
         return False
     if restart.follows_lost_task(context, slot, task):
@@ -411,7 +412,7 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> Cause:
             # A loss grace may outlast the time that the new task has for its start.
             begins_again = stop_first and obstacle.reason is Reason.NODE_DOWN
             surplus = [task for task in clean if begins_again or task is not best]
-        if node_waits.is_stranded(context, best):
+        if node_waits.is_stranded(context, best) and context.capacity(best.slot) > 0:
             surplus = clean  # the old task stays, and the update begins again on another node
         for task in surplus:
             task_plan.set_desired_state(task, TaskState.SHUTDOWN)

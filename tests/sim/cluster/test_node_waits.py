@@ -6,6 +6,7 @@ import json
 import pytest
 
 from common.model.node import Node
+from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.reason_codes import Reason
 from tests.support.cluster.cluster import simulated_cluster
@@ -13,6 +14,11 @@ from tests.support.cluster.registry import Program
 from tests.support.waiting import until
 
 CREATE = "service create --name web --update-order stop-first"
+CREATE_WITH_GRACE = (
+    "service create --name web --loss-grace 1h"
+    " --health-cmd true --health-interval 1s --health-start-period 20s"
+)
+BROKEN = Program(boot_s=4, exits_after_s=3, exit_code=1)
 
 
 def images(cluster):
@@ -30,6 +36,24 @@ async def create_on(cluster, name, options=""):
     await cluster.shoal(f"{CREATE} {options} web:1")
     for other in others:
         await cluster.shoal(f"node activate {other}")
+
+
+async def lose_node_of_new_task(cluster, state, is_announced, machine=None):
+    """Take down `machine`, or any machine, as soon as a task of web:2 has `state` there."""
+    candidates = {one.node_id: one for one in ([machine] if machine else cluster.machines)}
+
+    def find():
+        tasks = (task for task in cluster.view().all(Task) if task.status.state >= state)
+        new = (task for task in tasks if task.spec.container_spec.image.startswith("web:2"))
+        return next((candidates[task.node_id] for task in new if task.node_id in candidates), None)
+
+    await until(find, deadline_s=60, period_s=0.002)
+    lost = find()
+    if is_announced:
+        await lost.shut_down()
+    else:
+        lost.power_off()
+    return lost
 
 
 async def test_the_command_names_the_silent_node_and_succeeds_after_it():
@@ -75,28 +99,49 @@ async def test_an_update_goes_on_past_a_new_task_that_a_loss_grace_keeps_on_a_do
     async with simulated_cluster(workers=2) as cluster:
         cluster.registry.push("web:1", Program(stop_s=2))
         cluster.registry.push("web:2", Program(boot_s=2))
-        options = f"{mode} --update-order {order} --loss-grace 1h"
-        health = "--health-cmd true --health-interval 1s"
-        await cluster.shoal(f"service create --name web {options} {health} web:1")
+        await cluster.shoal(f"{CREATE_WITH_GRACE} {mode} --update-order {order} web:1")
         replicas, lost = len(cluster.running("web")), cluster["w1"]
-        old = {task.id for task in cluster.view().all(Task)}
-
-        def has_new_task():
-            tasks = cluster.view().find(Task, node_id=lost.node_id)
-            return any(task.id not in old and task.status.state >= state for task in tasks)
-
         async with asyncio.TaskGroup() as group:
             update = group.create_task(cluster.shoal("service update --image web:2 web"))
-            await until(has_new_task, deadline_s=60, period_s=0.002)
-            if is_announced:
-                await lost.shut_down()
-            else:
-                lost.power_off()
+            await lose_node_of_new_task(cluster, state, is_announced, lost)
             await cluster.until(update.done, 90)
         assert set(images(cluster)) == {"web:2"}
         assert len(images(cluster)) >= replicas * 2 // 3
         await lost.start()
         await cluster.until(lambda: images(cluster) == ["web:2"] * replicas, 60)
+
+
+@pytest.mark.parametrize("mode", ["--replicas 2 --replicas-max-per-node 1", "--mode global"])
+async def test_the_last_replica_serves_while_an_untried_task_waits_for_its_node(mode):
+    async with simulated_cluster(workers=2) as cluster:
+        cluster.registry.push("web:2", BROKEN)
+        options = f"{mode} --update-order stop-first --constraint node.role==worker"
+        await cluster.shoal(f"{CREATE_WITH_GRACE} {options} web:1")
+        await cluster.shoal("service update --detach --image web:2 web")
+        await lose_node_of_new_task(cluster, TaskState.STARTING, is_announced=True)
+        await asyncio.sleep(45)
+        assert images(cluster) == ["web:1"]
+
+
+@pytest.mark.parametrize(
+    ("order", "state", "is_announced"),
+    [("stop-first", TaskState.ASSIGNED, True), ("start-first", TaskState.STARTING, False)],
+)
+async def test_a_broken_release_is_rolled_back_when_its_only_node_returns(
+    order, state, is_announced
+):
+    async with simulated_cluster(workers=1) as cluster:
+        cluster.registry.push("web:2", BROKEN)
+        rules = f"--update-order {order} --update-failure-action rollback"
+        await cluster.shoal(f"{CREATE_WITH_GRACE} {rules} --constraint node.hostname==w1 web:1")
+        await cluster.shoal("service update --detach --image web:2 web")
+        lost = await lose_node_of_new_task(cluster, state, is_announced)
+        await asyncio.sleep(45)
+        await lost.start()
+        await asyncio.sleep(30)
+        assert images(cluster) == ["web:1"]
+        [service] = cluster.view().all(Service)
+        assert service.update_status.state == "rollback_completed"
 
 
 async def test_a_successor_that_gets_its_node_late_still_has_to_open_its_port():
