@@ -20,7 +20,7 @@ from common.state_backups.backup_key import PREFIX, new_backup_key, parse_backup
 KEY = parse_backup_key(new_backup_key(random.Random(1)))
 OTHER = parse_backup_key(new_backup_key(random.Random(2)))
 SUMMARY = BackupSummary(
-    cluster_id="c1", made_at="2026-01-02T03:04:05+00:00", release="0.2.0", node_id="n1",
+    cluster_id="a-cluster-id", made_at="2026-01-02T03:04:05+00:00", release="0.2.0", node_id="n1",
     hostname="m1", index=7, term=2, is_current=True, objects={"service": 2},
 )  # fmt: skip
 
@@ -130,7 +130,7 @@ def test_a_wrong_key_is_named_by_its_id_only(backup_data: bytes) -> None:
 def test_the_state_in_a_backup_is_encrypted() -> None:
     data = written(b"a secret " * 100)
     assert b"secret" not in data
-    assert b"c1" not in data
+    assert SUMMARY.cluster_id.encode() not in data
 
 
 @pytest.mark.parametrize("text", ["", "SWMKEY-1-abc", PREFIX, PREFIX + "a" * 42, PREFIX + "ä" * 43])
