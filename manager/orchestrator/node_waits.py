@@ -148,7 +148,7 @@ def waits_out_loss_grace(context: ServiceContext, slot: Slot) -> bool:
 
 
 def is_stranded(context: ServiceContext, task: Task) -> bool:
-    """Whether a long loss grace keeps `task` on a node that went down before the task was up."""
+    """Whether `task` is not running yet, and a long loss grace keeps it on a node that is down."""
     if LOSS_GRACE not in context.service.spec.labels or task.status.state >= TaskState.RUNNING:
         return False
     until = eviction_time(context, context.node(task.node_id))

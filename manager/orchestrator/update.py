@@ -278,8 +278,8 @@ def advance(
         waits = held or unplaced or (_lost_node_wait(context, busy) if taken else obstacle)
     explained = _with_wait_reason(service, waits)
     if task_plan.is_partial and explained != service:
-        # This pass has checked only some replicas, so leave the status message to one that checks
-        # all. If both wrote it, each write would start another pass, without end.
+        # Only a full pass, which checks all replicas, may change the status message. Otherwise,
+        # partial and full passes could overwrite each other's message in an endless loop.
         task_plan.needs_full_pass = True
     else:
         service = explained
@@ -356,7 +356,8 @@ def _is_set_aside(context: ServiceContext, slot: Slot) -> bool:
         return False
     task = slot.active[0]
     if node_waits.is_stranded(context, task) and not _dirty(context, task):
-        # With room for only one replica, the last that serves would stop for an untried spec.
+        # If the other nodes can run only one replica, skipping this slot would stop that replica
+        # before any task of the new version has run.
         return context.capacity(task.slot) > 1
     if not node_waits.waits_out_loss_grace(context, slot):
         return False
@@ -413,7 +414,8 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> Cause:
             begins_again = stop_first and obstacle.reason is Reason.NODE_DOWN
             surplus = [task for task in clean if begins_again or task is not best]
         if node_waits.is_stranded(context, best) and context.capacity(best.slot) > 0:
-            surplus = clean  # the old task stays, and the update begins again on another node
+            # Keep the old task, and stop the new one, so that another node gets its replacement.
+            surplus = clean
         for task in surplus:
             task_plan.set_desired_state(task, TaskState.SHUTDOWN)
         gaps.record(task_plan.slots()[slot.key])
