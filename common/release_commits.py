@@ -8,4 +8,5 @@ COMMITS = {
     "0.5.0": "bee124d0ceef4b6c10388cad4d9efb9179922d03",
     "0.6.0": "6d2ac708fb48438b6873fd181fe2ffc484f6917f",
     "0.7.0": "d17cca237adff5f6d51dfb3eeb7f8d1d49d9cbfa",
+    "0.8.0": "542bd01a096551755d0ff67368305edbf0a9e1b2",
 }

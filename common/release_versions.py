@@ -6,7 +6,7 @@ import re
 from common.version import VERSION
 
 FIRST = "0.1.0"
-# The release before this one. No node of a cluster is older, and neither is `Cluster.release`.
+# No node of a cluster is older than this release, and neither is `Cluster.release`.
 FLOOR = "0.7.0"
 # The oldest release that the command works with. It does not rise with the floor: people upgrade
 # their command before their clusters, and their scripts have to keep working.
@@ -37,12 +37,18 @@ def next_release(release: str) -> str:
 
 
 def is_compatible(release: str) -> bool:
-    """Whether a node with `release` is at most one release apart from this one.
-
-    For example, 0.6.0 works with 0.5.x, 0.6.x and 0.7.x.
-    """
+    """Whether this release accepts a node with `release`: from the floor to the next release."""
     too_new = next_release(next_release(VERSION))
     return not is_older(release, FLOOR) and is_older(release, too_new)
+
+
+def release_for_agent(agent: str) -> str:
+    """Return the release that a leader names when it welcomes an agent with the release `agent`.
+
+    An agent leaves a leader that is more than one release ahead, although the gates let the leader
+    serve it. So the leader names the latest release that the agent accepts.
+    """
+    return min(VERSION, next_release(agent or VERSION), key=parse_release)
 
 
 def describe_mismatch(node: str, managers: str) -> str:

@@ -11,7 +11,7 @@ one that does not name this release (`FINISH_FOR`) is removed without effect.
 Before the switch, users can install the previous release again on any node. After the switch, a
 manager with an older release refuses to start. Only release 0.1.0 does not refuse.
 
-Data that is older than the release before goes to that release at once (`raise_to_floor`), before
+Data that is older than `FLOOR` goes to that release at once (`raise_to_floor`), before
 the leader does anything else. So no other code has to work like an older release.
 """
 

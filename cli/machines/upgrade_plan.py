@@ -7,7 +7,13 @@ from cli.machines.cluster_join import hostname, is_voter
 from cli.machines.join_blockers import system_blockers
 from cli.machines.machine_facts import MachineFacts
 from common.package_versions import is_downgrade, is_same_code, release_of
-from common.release_versions import is_older, next_release, parse_release, release_in_engine_version
+from common.release_versions import (
+    is_compatible,
+    is_older,
+    next_release,
+    parse_release,
+    release_in_engine_version,
+)
 from common.version import VERSION
 
 # dpkg unpacks 200 MB beside the old files. The upload and two kept packages take 60 MB each.
@@ -168,7 +174,7 @@ def cluster_blockers(
     needed_earlier = {id for step in between for id in step.ids}
     for one in (members[id] for id in last.ids if id not in given):
         # A worker that is down loses nothing if it is refused, and can get the release later.
-        can_wait = not one.is_manager and not one.is_ready
+        can_wait = not one.is_manager and (is_compatible(one.release) or not one.is_ready)
         if one.id in needed_earlier and changed and not can_wait:
             yield f"{one.name} has {one.release}, which does not work with {VERSION}; name it, too"
         elif one.is_manager and changes_worker:

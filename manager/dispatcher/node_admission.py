@@ -24,7 +24,7 @@ from common.protocol.dispatcher import (
 )
 from common.protocol.node_resources import ResourceReport
 from common.protocol.timeouts import ANSWER_S
-from common.release_versions import describe_mismatch, is_compatible
+from common.release_versions import describe_mismatch, is_compatible, release_for_agent
 from common.version import VERSION
 from manager.ca import revocation, root_rotation
 from manager.ca.authority import node_removed_error
@@ -222,5 +222,5 @@ class NodeAdmission:
             trust=root_rotation.build_trust_update(view, node),
             ingress=node_status.ingress_network_name(view),
             revoked=revocation.revocation_list(view, self._now()),
-            release=VERSION,
+            release=release_for_agent(node.description.engine.engine_version),
         )

@@ -19,7 +19,7 @@ from common.version import VERSION
 from manager.store.release_gates import GATES, Gate
 
 # The release as which a cluster works once its upgrade is finalized.
-NEWEST = "0.8.0"
+NEWEST = "0.9.0"
 
 # Possible values of the label shoal.upgrade.
 AUTO, HOLD, FINISH = "auto", "hold", "finish"

@@ -3,8 +3,8 @@
     "expiry": Gate("0.6.0", "stacks that expire", fields={"Stack": ("expiry",)}),
 
 The store refuses a gate's `fields` by itself (`new_fields.py`). For a label or a message, pass the
-gate's name to a function of `node_version_checks.py`. No node is older than `FLOOR`, so each
-release begins with an empty table.
+gate's name to a function of `node_version_checks.py`. No node is older than `FLOOR`, so a gate
+is deleted when the floor reaches its release.
 """
 
 import msgspec

@@ -2,12 +2,12 @@ import re
 
 import pytest
 
+from common.release_commits import COMMITS
 from common.release_versions import (
     FLOOR,
     engine_version,
     is_compatible,
     is_older,
-    next_release,
     parse_release,
     release_in_engine_version,
 )
@@ -34,15 +34,23 @@ def test_a_text_without_numbers_is_the_oldest_release() -> None:
     assert parse_release("unknown") == (0, 0, 0)
 
 
-def test_the_floor_is_the_release_before_this_one() -> None:
-    assert parse_release(next_release(FLOOR))[:2] == parse_release(VERSION)[:2]
+def test_the_floor_is_a_finished_release() -> None:
+    assert FLOOR in COMMITS
 
 
 @pytest.mark.parametrize(
-    ("distance", "compatible"), [(-2, False), (-1, True), (0, True), (1, True), (2, False)]
+    ("release", "distance", "compatible"),
+    [
+        (FLOOR, -1, False),
+        (FLOOR, 0, True),
+        (VERSION, -1, True),
+        (VERSION, 0, True),
+        (VERSION, 1, True),
+        (VERSION, 2, False),
+    ],
 )
-def test_only_consecutive_releases_are_compatible(distance: int, compatible: bool) -> None:
-    major, minor, _ = parse_release(VERSION)
+def test_releases_from_the_floor_to_the_next_are_compatible(release, distance, compatible) -> None:
+    major, minor, _ = parse_release(release)
     assert is_compatible(f"{major}.{minor + distance}.0") is compatible
     assert is_compatible(f"{major}.{minor + distance}.12") is compatible
 

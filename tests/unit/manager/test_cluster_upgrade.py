@@ -13,7 +13,8 @@ from common.model.base import docker_field_name
 from common.model.cluster import Cluster, ClusterSpec
 from common.model.node import EngineDescription, Node, NodeDescription, Role
 from common.model.service import Service
-from common.release_versions import FIRST, FLOOR
+from common.release_commits import COMMITS
+from common.release_versions import FIRST, FLOOR, is_older
 from manager.cluster_upgrade import WAIT, ClusterUpgrader, floor_warnings, raise_to_floor
 from manager.store import snapshot_codec
 from manager.store.change import decode_entry, encode_entry, encode_put
@@ -180,14 +181,14 @@ def test_the_cluster_is_the_first_object_of_a_snapshot() -> None:
 WRITTEN_AGAIN: set[tuple[str, str]] = {("task", "Status.UnwrittenVolumes")}
 
 
-def test_every_field_that_the_release_before_lacks_has_a_gate() -> None:
-    released = msgspec.json.decode((RELEASES / f"{FLOOR}.json").read_bytes())
+@pytest.mark.parametrize("release", [one for one in COMMITS if not is_older(one, FLOOR)])
+def test_every_field_that_an_accepted_release_lacks_has_a_later_gate(release: str) -> None:
+    released = msgspec.json.decode((RELEASES / f"{release}.json").read_bytes())
+    gates = [gate for gate in GATES.values() if is_older(release, gate.release)]
     present = describe({f"{kind.name} in the store": kind.type for kind in KINDS})
     new, listed = set(), set()
     for kind in KINDS:
-        gated = {
-            path for gate in GATES.values() for path in gate.fields.get(kind.type.__name__, ())
-        }
+        gated = {path for gate in gates for path in gate.fields.get(kind.type.__name__, ())}
         if f"{kind.name} in the store" not in released["formats"]:
             # A new kind is refused as a whole, by a field that each of its objects has.
             required = {field.name for field in msgspec.structs.fields(kind.type) if field.required}
@@ -202,7 +203,9 @@ def test_every_field_that_the_release_before_lacks_has_a_gate() -> None:
             parts = [docker_field_name(part) for part in field.split(".")]
             paths = [".".join(parts[:count]) for count in range(1, len(parts) + 1)]
             listed.add((kind.name, next((p for p in paths if (kind.name, p) in new), paths[-1])))
-    assert new == listed | WRITTEN_AGAIN
+    assert new - WRITTEN_AGAIN == listed
+    if release == FLOOR:
+        assert new >= WRITTEN_AGAIN
 
 
 def added(released: Any, present: Any, old: Any, new: Any, path: str = "") -> Iterator[str]:

@@ -23,10 +23,11 @@ from common.version import VERSION
 from package import deb_archive
 
 RELEASES = [*list(COMMITS)[1:], VERSION]
-OLDER = RELEASES[-3]
+OLDER, LAST = RELEASES[-3:-1]
+REFUSED = RELEASES[RELEASES.index(FLOOR) - 1]
 DEBIAN = MachineFacts(
     name="root@m1", hostname="m1", arch="amd64", systemd="252", command="/usr/bin/shoal",
-    package=FLOOR, release=FLOOR, state="active", node_id="m1", ssh_address="192.0.2.1",
+    package=LAST, release=LAST, state="active", node_id="m1", ssh_address="192.0.2.1",
 )  # fmt: skip
 
 
@@ -55,30 +56,32 @@ def test_no_step_puts_releases_together_that_are_not_consecutive() -> None:
 
 @pytest.mark.parametrize(("down", "order"), [("", "m2 m3 m1 w0"), ("m3", "m3 m2 m1 w0")])
 def test_followers_come_before_the_leader_and_workers(down: str, order: str) -> None:
-    members = cluster(down, w0=FLOOR, m1=FLOOR, m2=FLOOR, m3=FLOOR)
-    assert plan_steps(members, FLOOR)[-1].ids == tuple(order.split())
+    members = cluster(down, w0=LAST, m1=LAST, m2=LAST, m3=LAST)
+    assert plan_steps(members, LAST)[-1].ids == tuple(order.split())
 
 
 def test_a_node_that_was_left_behind_gets_the_release_of_the_managers_at_once() -> None:
     assert plan_steps(cluster(m1=VERSION, w2="0.3.0"), VERSION) == [(VERSION, ("w2",))]
 
 
-THREE = {"m1": FLOOR, "m2": FLOOR, "m3": FLOOR}
+THREE = {"m1": LAST, "m2": LAST, "m3": LAST}
 
 
 @pytest.mark.parametrize(
     ("members", "given", "works_as", "hold", "reason"),
     [
-        (cluster(**THREE), "m2", FLOOR, True, ""),
-        (cluster(m1=FLOOR, m2=FLOOR), "m1 m2", FLOOR, False, ""),
-        (cluster("m3", **THREE), "m1 m2 m3", FLOOR, False, ""),
-        (cluster("m3", **THREE), "m1 m2", FLOOR, False, "majority"),
-        (cluster("m3", **THREE, m4=FLOOR, m5=FLOOR), "m1 m2 m4 m5", FLOOR, False, ""),
-        (cluster(m1=FLOOR, w2=FLOOR), "w2", FLOOR, False, "before the workers"),
-        (cluster(m1=OLDER, w2=OLDER), "m1", OLDER, False, "name it, too"),
-        (cluster("w2", m1=OLDER, w2=OLDER), "m1", OLDER, False, ""),
-        (cluster(m1=FLOOR), "m1", OLDER, True, "on hold"),
-        (cluster(m1=FLOOR, w2="99.0.0"), "m1", FLOOR, False, "but this command"),
+        (cluster(**THREE), "m2", LAST, True, ""),
+        (cluster(m1=LAST, m2=LAST), "m1 m2", LAST, False, ""),
+        (cluster("m3", **THREE), "m1 m2 m3", LAST, False, ""),
+        (cluster("m3", **THREE), "m1 m2", LAST, False, "majority"),
+        (cluster("m3", **THREE, m4=LAST, m5=LAST), "m1 m2 m4 m5", LAST, False, ""),
+        (cluster(m1=LAST, w2=LAST), "w2", LAST, False, "before the workers"),
+        (cluster(m1=REFUSED, w2=REFUSED), "m1", REFUSED, False, "name it, too"),
+        (cluster("w2", m1=REFUSED, w2=REFUSED), "m1", REFUSED, False, ""),
+        (cluster(m1=FLOOR, w2=FLOOR), "m1", FLOOR, False, ""),
+        (cluster(m1=OLDER, m2=OLDER, m3=OLDER), "m1 m2", OLDER, False, "m3 has"),
+        (cluster(m1=LAST), "m1", OLDER, True, "on hold"),
+        (cluster(m1=LAST, w2="99.0.0"), "m1", LAST, False, "but this command"),
     ],
 )
 def test_what_is_against_an_upgrade(members, given, works_as, hold, reason) -> None:
@@ -103,7 +106,7 @@ def test_what_is_against_an_upgrade(members, given, works_as, hold, reason) -> N
 )
 def test_what_is_against_a_machine(changes, reason) -> None:
     facts = DEBIAN._replace(**changes)
-    found = list(machine_blockers(facts, identify(facts, cluster(m1=FLOOR))))
+    found = list(machine_blockers(facts, identify(facts, cluster(m1=LAST))))
     assert [reason in line for line in found] == ([True] if reason else [])
 
 
@@ -125,11 +128,11 @@ def package(directory, release: str, arch: str):
 
 
 def test_each_release_and_architecture_has_its_own_package(tmp_path) -> None:
-    pairs = [("0.3.0", "amd64"), ("0.3.0", "arm64"), (FLOOR, "arm64")]
+    pairs = [("0.3.0", "amd64"), ("0.3.0", "arm64"), (LAST, "arm64")]
     files = [package(tmp_path, *pair) for pair in pairs]
     packages = ReleasePackages(files, clone=tmp_path)  # which has no commits
     assert [packages.get(*pair)[:2] for pair in pairs] == pairs
-    assert not packages.can_get(FLOOR, "amd64")
+    assert not packages.can_get(LAST, "amd64")
     assert packages.can_get(VERSION, "amd64")
     with pytest.raises(CliError, match="only one package"):
         ReleasePackages([*files, files[0]], None)

@@ -15,8 +15,8 @@ from cli.machines.machine_facts import MachineFacts
 from cli.machines.ssh_session import SshSession
 from cli.machines.upgrade_plan import Member
 from common.package_versions import release_of
-from common.release_versions import FLOOR
 from common.version import VERSION
+from lab.release import LAST
 from tests.unit.cli.fake_clock import FakeClock
 
 MANAGER = {"is_manager": True, "has_vote": True}
@@ -73,7 +73,7 @@ class Cluster(upgrader.NodeUpgrader):
 
     def _ask(self, request):
         spec = {"EncryptionConfig": {"AutoLockManagers": True}}
-        return {"Release": FLOOR, "Spec": spec, "UnlockKey": "key"}
+        return {"Release": LAST, "Spec": spec, "UnlockKey": "key"}
 
     def _fetch_tasks(self):
         """The first replica leaves m2 during its restart."""
@@ -96,7 +96,7 @@ class Cluster(upgrader.NodeUpgrader):
 @pytest.fixture(autouse=True)
 def suitable_machines(monkeypatch):
     monkeypatch.setattr(upgrade_plan, "system_blockers", lambda _: ())
-    kept = {one: f"/kept/{one}.deb" for one in (FLOOR, EARLIER, OWN)}
+    kept = {one: f"/kept/{one}.deb" for one in (LAST, EARLIER, OWN)}
     monkeypatch.setattr(local_repository, "kept_packages", lambda _: kept)
 
 
@@ -108,7 +108,7 @@ def holds(monkeypatch):
     return calls
 
 
-def node(name, release=FLOOR, **more):
+def node(name, release=LAST, **more):
     return Member(name, name, name, release, **more)
 
 
@@ -148,7 +148,7 @@ def test_the_way_back_within_a_release_is_the_kept_package():
     with pytest.raises(CliError) as stop:
         of_this_release(m2=EARLIER, dies="m2").run()
     assert f"{EARLIER}:\n    apt install --allow-downgrades /kept/{EARLIER}.deb" in str(stop.value)
-    assert upgrade_plan.way_back([OWN, EARLIER, FLOOR], VERSION, OWN) == EARLIER
+    assert upgrade_plan.way_back([OWN, EARLIER, LAST], VERSION, OWN) == EARLIER
 
 
 @pytest.mark.parametrize(
@@ -199,7 +199,7 @@ def test_a_task_that_has_moved_is_named_once():
 
 def test_a_manager_that_fails_after_its_return_stops_the_upgrade():
     cluster = Cluster(*managers(), dies="m2")
-    with pytest.raises(CliError, match=f"(?s)m2 has not returned.*The way back to {FLOOR}"):
+    with pytest.raises(CliError, match=f"(?s)m2 has not returned.*The way back to {LAST}"):
         cluster.run()
     assert cluster.installed == ["m2"]
 

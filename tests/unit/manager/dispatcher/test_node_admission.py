@@ -11,6 +11,7 @@ from common.model.node import EngineDescription, Node, NodeDescription, NodeStat
 from common.protocol.dispatcher import Hello, Refused, Welcome
 from common.release_versions import FLOOR, next_release
 from common.version import VERSION
+from lab.release import LAST
 from manager.allocator.allocator import Allocator
 from manager.control import loop as control
 from manager.dispatcher.liveness.liveness import Liveness
@@ -80,6 +81,23 @@ async def test_a_distant_release_is_refused_until_the_node_has_another(release, 
 
     assert isinstance(await admission.admit("known", _hello_of(FLOOR)), Welcome)
     assert store.view().get(Node, "known").status.message == ""
+
+
+@pytest.mark.parametrize(
+    ("release", "named"),
+    [
+        (FLOOR, next_release(FLOOR)),
+        (LAST, VERSION),
+        (VERSION, VERSION),
+        (next_release(VERSION), VERSION),
+        ("", VERSION),
+    ],
+)
+async def test_the_welcome_names_a_release_that_the_agent_accepts(release, named) -> None:
+    store = memory_store()
+    known = Node(id="known", index=1)
+    await store.update(lambda tx: [tx.put(each) for each in (build.cluster(), known)])
+    assert (await _admission(store).admit("known", _hello_of(release))).release == named
 
 
 async def test_a_node_without_a_subnet_gets_no_tasks() -> None:
