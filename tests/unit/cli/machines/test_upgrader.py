@@ -122,6 +122,17 @@ def test_followers_come_before_the_leader():
     assert cluster.installed == ["m2", "m3", "m1"]
 
 
+@pytest.mark.parametrize(("left_out", "is_finalized"), [(["w1"], True), (["m3", "w1"], False)])
+def test_only_an_old_manager_keeps_the_upgrade_from_being_finalized(left_out, is_finalized):
+    cluster = Cluster(*managers(), node("w1"))
+    named = [member for member in cluster.nodes.values() if member.name not in ("m1", *left_out)]
+    cluster.unexamined = lambda: named
+    cluster.run()
+    said = "\n".join(cluster.said)
+    assert "w1 was not named" in said
+    assert ("the upgrade is finalized" in said) == is_finalized
+
+
 def of_this_release(**more):
     return Cluster(*(one._replace(release=VERSION) for one in managers()), **more)
 
