@@ -109,7 +109,7 @@ async def test_a_node_without_managers_restarts_both_in_order():
         assert await pair(cluster) is app
 
 
-@pytest.mark.parametrize("vpn", [KEYS, pytest.param({}, marks=pytest.mark.release_check)])
+@pytest.mark.parametrize("vpn", [KEYS, {}])
 async def test_a_volume_move_takes_both_along(vpn):
     async with tunnel_cluster(workers=1) as cluster:
         await up(cluster, vpn, DATA, others={"other": {"image": "other:1"} | DATA})
@@ -123,7 +123,6 @@ async def test_a_volume_move_takes_both_along(vpn):
         assert (app.machine.name, app.read("/data/file")) == (old, "kept")
 
 
-@pytest.mark.release_check
 async def test_it_waits_for_its_volume_and_then_fetches_its_owner():
     async with tunnel_cluster(workers=1) as cluster:
         async with placing_on(cluster, "w1"):
@@ -140,7 +139,6 @@ async def test_it_waits_for_its_volume_and_then_fetches_its_owner():
         await cluster.shoal("volume move s_data m1")
 
 
-@pytest.mark.release_check
 async def test_a_recovery_restores_the_volumes_of_both_on_one_node(monkeypatch):
     async with tunnel_cluster(workers=2) as cluster:
         BackupRepository(monkeypatch)
@@ -159,7 +157,6 @@ async def test_a_recovery_restores_the_volumes_of_both_on_one_node(monkeypatch):
         assert app.read("/data/file") == app.network_owner.read("/keys/key") == "kept"
 
 
-@pytest.mark.release_check
 async def test_a_new_constraint_moves_both_unless_they_contradict():
     async with tunnel_cluster(workers=1) as cluster:
         await up(cluster, app=on("==m1"))
@@ -174,7 +171,6 @@ async def test_a_new_constraint_moves_both_unless_they_contradict():
         assert "network of s_vpn" in (await cluster.attempt("why s_app")).output
 
 
-@pytest.mark.release_check
 async def test_a_route_of_the_owner_leads_to_it_through_releases():
     async with tunnel_cluster() as cluster:
         await deploy(cluster, "s", {"vpn": {"image": "vpn:1"}})
@@ -220,7 +216,6 @@ async def test_the_daily_commands_keep_it_behind_its_owner():
         await cluster.until(lambda: not cluster.running())
 
 
-@pytest.mark.release_check
 async def test_a_job_that_loses_its_network_fails_and_is_not_repeated():
     async with tunnel_cluster() as cluster:
         cluster.registry.push("app:1", WORKER)
@@ -231,7 +226,6 @@ async def test_a_job_that_loses_its_network_fails_and_is_not_repeated():
         assert task_states(cluster, "s_app") == ["failed"]
 
 
-@pytest.mark.release_check
 async def test_a_release_of_the_owner_fails_if_its_sidecar_does_not_come_back():
     def break_app(process):
         if process.network_owner:
@@ -281,7 +275,6 @@ async def test_a_role_joins_neither_another_stack_nor_the_rights_of_an_admin():
         assert {process.service for process in cluster.running()} == {"s_vpn", "s_app", "s_x_db"}
 
 
-@pytest.mark.release_check
 async def test_a_stack_of_the_last_release_still_deploys(monkeypatch):
     vpn, two = KEYS | {"ports": []} | on("==m1"), {"deploy": {"replicas": 2}}
     async with tunnel_cluster(workers=1) as cluster:
@@ -303,7 +296,6 @@ async def test_a_stack_of_the_last_release_still_deploys(monkeypatch):
         assert (await pair(cluster)).machine.name == "m1"
 
 
-@pytest.mark.release_check
 async def test_a_node_of_the_last_release_gets_no_sidecar(monkeypatch):
     monkeypatch.setattr(
         sidecar_placement, "node_supports", lambda node, _: node.description.hostname == "w1"
@@ -329,7 +321,6 @@ async def test_its_migration_does_not_wait_for_an_owner_that_waits_for_its_port(
         assert job.network_owner is (await pair(cluster)).network_owner
 
 
-@pytest.mark.release_check
 @pytest.mark.parametrize("vpn", [{}, ROUTED])
 async def test_both_move_only_if_their_node_lacks_room_for_a_reservation(vpn):
     async with tunnel_cluster(workers=1) as cluster:
@@ -348,7 +339,6 @@ async def test_both_move_only_if_their_node_lacks_room_for_a_reservation(vpn):
         assert sum(process.service == "s_vpn" for process in cluster.started) == 2
 
 
-@pytest.mark.release_check
 async def test_a_deployed_owner_that_waits_for_its_sidecar_still_deploys(monkeypatch):
     vpn, others = {"depends_on": ["db"]}, {"db": {"image": "db:1", "depends_on": ["app"]}}
     async with simulated_cluster() as cluster:
@@ -359,7 +349,6 @@ async def test_a_deployed_owner_that_waits_for_its_sidecar_still_deploys(monkeyp
         assert len(cluster.started) == 3
 
 
-@pytest.mark.release_check
 async def test_a_backup_job_can_be_started_by_hand_and_waits_for_its_owner():
     labels = {"shoal.backup": "0 3 * * *", "shoal.backup.by": "saver"}
     saver = APP | {"image": "job:1", "deploy": {"mode": "replicated-job", "replicas": 0}}
@@ -381,7 +370,6 @@ async def test_a_deployment_says_that_dns_queries_can_bypass_the_tunnel():
             assert ("DNS queries" in await up(cluster, vpn, arguments="--detach s")) == is_said
 
 
-@pytest.mark.release_check
 async def test_why_blames_it_and_not_the_route_of_its_owner():
     async with tunnel_cluster() as cluster:
         await up(cluster, ROUTED, on("==gone"), "--detach s")
@@ -389,7 +377,6 @@ async def test_why_blames_it_and_not_the_route_of_its_owner():
         assert "shoal why s_app" in (await cluster.attempt("why s_vpn")).output
 
 
-@pytest.mark.release_check
 @pytest.mark.parametrize(
     ("arguments", "update"),
     [("s", {}), ("--rollback-on-failure s", {}), ("s", {"failure_action": "rollback"})],

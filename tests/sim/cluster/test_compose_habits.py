@@ -3,8 +3,6 @@
 import re
 import signal
 
-import pytest
-
 from common.compose.stack_labels import RESTART_WITH
 from common.model.cluster import Cluster
 from common.model.service import Service
@@ -175,7 +173,6 @@ async def test_a_dependent_restarts_after_its_dependency_but_not_after_a_crash()
         assert await typed("rollback shop") == ["db", "app"]
 
 
-@pytest.mark.release_check
 async def test_a_restart_outlasts_a_failed_deployment_and_needs_new_tasks_of_the_dependency():
     async def deployed(arguments="shop", **options):
         step = deploy(cluster, arguments, services, caller=deploy_role("shop"), **options)

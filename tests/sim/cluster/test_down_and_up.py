@@ -1,7 +1,5 @@
 """What outlasts `stack down`, the order in which it stops, and the jobs of `stack env set`."""
 
-import pytest
-
 from common.model.deployment import Deployment
 from common.model.node import NodeState
 from common.model.secret import Secret
@@ -59,7 +57,6 @@ async def test_images_replicas_renames_files_and_history_outlast_a_removal():
         await cluster.until(lambda: not any(map(cluster.view().find, (Stack, Deployment, Secret))))
 
 
-@pytest.mark.release_check
 async def test_services_that_return_one_by_one_keep_their_images_and_replicas():
     async with simulated_cluster() as cluster:
         services = {"db": DB} | {name: {"image": "web:1"} for name in ("web", "queue", "idle")}
@@ -78,7 +75,6 @@ async def test_services_that_return_one_by_one_keep_their_images_and_replicas():
         assert [len(cluster.running(name)) for name in ("shop_queue", "shop_idle")] == [2, 1]
 
 
-@pytest.mark.release_check
 async def test_a_clone_gets_the_files_that_only_the_removed_stack_has():
     async with simulated_cluster() as cluster:
         services = {"db": DB, "web": {"image": "web:1", "volumes": ["./tls.key:/tls.key:ro"]}}
@@ -124,7 +120,6 @@ async def test_a_worker_finds_its_database_until_it_has_stopped():
         assert worker.ended_s <= db.ended_s <= only_process(cluster, "shop_db").started_s
 
 
-@pytest.mark.release_check
 async def test_a_dependent_on_a_dead_node_holds_up_no_removal():
     async with simulated_cluster(workers=1) as cluster:
         placed = {"placement": {"constraints": ["node.hostname==w1"]}}

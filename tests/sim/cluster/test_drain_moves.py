@@ -85,7 +85,6 @@ async def test_nothing_moves_unless_there_is_room_for_all_groups_together():
         assert places(cluster, services) == {"w1"}
 
 
-@pytest.mark.release_check
 async def test_the_volumes_of_a_node_that_is_drained_already_move_with_those_of_images():
     services = SHOP | {"queue": {"image": "queue", "volumes": ["/data"]}}
     async with simulated_cluster(workers=2) as cluster:
@@ -101,7 +100,6 @@ async def test_the_volumes_of_a_node_that_is_drained_already_move_with_those_of_
         await cluster.shoal("stack deploy a")
 
 
-@pytest.mark.release_check
 async def test_no_constraint_of_a_compose_file_is_overruled():
     rules = {"pinned": "node.hostname==w1", "db": "node.role==worker"}
     services = {
@@ -124,7 +122,6 @@ async def test_no_constraint_of_a_compose_file_is_overruled():
         assert places(cluster, services) == {"m1", "w2"}
 
 
-@pytest.mark.release_check
 async def test_spread_replicas_stay_apart_and_no_bind_mount_is_left_behind():
     async with simulated_cluster(workers=1) as cluster:
         cluster["w1"].make_directory("/srv/files")
@@ -140,7 +137,6 @@ async def test_spread_replicas_stay_apart_and_no_bind_mount_is_left_behind():
         assert runs_on(cluster, "kv") == ["m1"]
 
 
-@pytest.mark.release_check
 @pytest.mark.parametrize(("policy", "is_drained"), [("home", True), ("anywhere", False)])
 async def test_replicas_of_one_node_move_with_their_own_volumes(policy, is_drained):
     async with simulated_cluster(workers=2) as cluster:

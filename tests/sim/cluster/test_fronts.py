@@ -15,7 +15,6 @@ from tests.support.cluster.visitors import serving
 HOST = "shop.example.com"
 BROKEN = Program(http_status=500)
 STEP_S = 0.1
-long = pytest.mark.release_check
 
 
 async def release(cluster, tag, flags="", *, code=0, nginx=1, replicas=1, job=None, **update):
@@ -70,9 +69,9 @@ async def visit_during(cluster, work):
     ("replicas", "flags", "update"),
     [
         (1, "", {}),
-        pytest.param(4, "", {"max_failure_ratio": 0.9}, marks=long),
-        pytest.param(2, "--rollback-on-failure", {}, marks=long),
-        pytest.param(1, "", {"failure_action": "rollback"}, marks=long),
+        (4, "", {"max_failure_ratio": 0.9}),
+        (2, "--rollback-on-failure", {}),
+        (1, "", {"failure_action": "rollback"}),
     ],
 )
 async def test_a_broken_release_fails_and_the_old_tasks_keep_the_visitors(replicas, flags, update):
@@ -100,9 +99,7 @@ async def test_the_old_task_serves_while_the_new_one_warms_up():
         assert images(cluster) == ["app:2"]
 
 
-@pytest.mark.parametrize(
-    ("status", "kept"), [(200, "app:2"), pytest.param(500, "app:1", marks=long)]
-)
+@pytest.mark.parametrize(("status", "kept"), [(200, "app:2"), (500, "app:1")])
 async def test_a_release_is_judged_when_the_database_is_back(status, kept):
     async with shop(BROKEN) as cluster, asyncio.TaskGroup() as group:
         deployment = group.create_task(release(cluster, 2, code=int(status == 500)))
@@ -117,7 +114,6 @@ async def test_a_release_is_judged_when_the_database_is_back(status, kept):
         assert images(cluster) == [kept]
 
 
-@long
 @pytest.mark.parametrize("fails_after_s", [0, 4])
 async def test_a_page_that_failed_before_the_switch_leaves_a_release_unverified(fails_after_s):
     async with shop(Program(http_status=500, boot_s=10)) as cluster:
@@ -126,7 +122,6 @@ async def test_a_page_that_failed_before_the_switch_leaves_a_release_unverified(
         assert images(cluster) == ["app:2"]
 
 
-@long
 async def test_a_release_that_needs_the_next_settings_of_its_front_is_let_through():
     async with shop(Program(http_status=502)) as cluster:
         nginx = Program(upstream="app", on_start=lambda _: set_status(cluster, 200))
@@ -135,7 +130,6 @@ async def test_a_release_that_needs_the_next_settings_of_its_front_is_let_throug
         assert images(cluster) == ["app:2"]
 
 
-@long
 @pytest.mark.parametrize(
     ("job", "status", "kept"),
     [({}, 200, "app:2"), ({}, 500, "app:1"), ({"depends_on": ["app"]}, 200, "app:2")],
@@ -160,7 +154,6 @@ async def test_replicas_that_a_migration_has_broken_are_replaced_soon():
         assert sum(outages) < 10
 
 
-@long
 @pytest.mark.parametrize(("boot_s", "update"), [(140, {}), (0, {"monitor": "60s"})])
 async def test_a_slow_start_has_as_much_time_as_without_a_trial(boot_s, update):
     def warm_up(process):
@@ -171,7 +164,6 @@ async def test_a_slow_start_has_as_much_time_as_without_a_trial(boot_s, update):
         assert images(cluster) == ["app:2"]
 
 
-@long
 async def test_a_refused_page_passes_with_no_compare():
     async with shop(Program(http_status=404)) as cluster:
         assert "--no-compare" in await release(cluster, 2, code=1)
@@ -180,7 +172,6 @@ async def test_a_refused_page_passes_with_no_compare():
         assert images(cluster) == ["app:2"]
 
 
-@long
 async def test_a_new_leader_ends_the_trial():
     async with shop(BROKEN, managers=3) as cluster:
         old = only_process(cluster, "shop_app")
@@ -191,7 +182,6 @@ async def test_a_new_leader_ends_the_trial():
         assert old in serving(cluster)
 
 
-@long
 @pytest.mark.parametrize("ending", ["app:1", "app:2"])
 async def test_the_other_task_serves_if_one_ends_during_the_trial(ending):
     async with shop(Program(http_status=404)) as cluster:
@@ -202,7 +192,6 @@ async def test_the_other_task_serves_if_one_ends_during_the_trial(ending):
         assert only_process(cluster, "shop_app") in serving(cluster)
 
 
-@long
 async def test_the_next_release_is_compared_with_the_task_that_works():
     async with shop(BROKEN) as cluster:
         cluster.registry.push("app:3", BROKEN)
@@ -213,7 +202,6 @@ async def test_the_next_release_is_compared_with_the_task_that_works():
         assert images(cluster) == ["app:1"]
 
 
-@long
 @pytest.mark.parametrize("replicas", [1, 4])
 async def test_a_good_release_goes_live_as_soon_as_without_a_trial(replicas):
     async def virtual_seconds(**update):
@@ -229,7 +217,6 @@ async def test_a_good_release_goes_live_as_soon_as_without_a_trial(replicas):
     assert await virtual_seconds() == pytest.approx(without_trial, abs=0.02)  # two samples
 
 
-@long
 async def test_a_task_that_never_listens_beside_the_old_one_is_told_to_stop_first():
     async with shop(Program(boot_s=9999)) as cluster:
         assert "order to stop-first" in await release(cluster, 2, code=1)

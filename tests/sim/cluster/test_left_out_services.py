@@ -18,8 +18,8 @@ async def cluster():
     ("env_file", "entry", "sender"),
     [
         (".env", {"environment": {"URL": "${URL}"}}, {"caller": deploy_role("shop")}),
-        pytest.param("app.env", {"env_file": "app.env"}, {}, marks=pytest.mark.release_check),
-        pytest.param(".env", {"env_file": ".env"}, {}, marks=pytest.mark.release_check),
+        ("app.env", {"env_file": "app.env"}, {}),
+        (".env", {"env_file": ".env"}, {}),
     ],
 )
 async def test_a_shared_variable_reaches_only_the_named_services(cluster, env_file, entry, sender):
@@ -46,7 +46,6 @@ async def test_a_shared_variable_reaches_only_the_named_services(cluster, env_fi
     assert await urls_after("env set shop BASE=c") == ["new:2/c", "new:2/c"]
 
 
-@pytest.mark.release_check
 async def test_a_left_out_service_keeps_its_value_from_the_shell(cluster):
     entry = {"image": "app:1", "environment": {"NAME": "${TAG}-${BASE:-a}"}}
     file = {"web": entry, "worker": entry}

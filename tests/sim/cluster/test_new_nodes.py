@@ -76,8 +76,8 @@ async def join_unreached(cluster):
     "one_per_node",
     [
         "-p mode=host,published=80,target=80",
-        pytest.param("--apart web", marks=pytest.mark.release_check),
-        pytest.param("--replicas-max-per-node 1", marks=pytest.mark.release_check),
+        "--apart web",
+        "--replicas-max-per-node 1",
     ],
 )
 async def test_an_unreached_node_takes_only_what_has_no_other_room(one_per_node):
@@ -109,7 +109,6 @@ async def test_scaling_down_keeps_the_replica_that_visitors_reach():
         assert hosts(cluster.running(), "web") == ["m1"]
 
 
-@pytest.mark.release_check
 async def test_a_series_of_joins_does_not_hold_up_the_scheduler(monkeypatch):
     async def join_one_each_second():
         for name in names:
@@ -139,7 +138,6 @@ async def test_a_service_right_after_a_join_is_spread(monkeypatch, probe_s, join
         assert hosts(serving(cluster), "web") == ["m1", "w1"]
 
 
-@pytest.mark.release_check
 async def test_the_advice_for_renumbered_managers_ends_the_outage():
     async with simulated_cluster(managers=2) as cluster:
         await cluster.shoal(

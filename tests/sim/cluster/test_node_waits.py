@@ -260,7 +260,6 @@ async def test_other_replicas_are_updated_when_a_node_dies_during_a_stop():
         assert images(cluster) == ["web:3"] * 3
 
 
-@pytest.mark.release_check
 async def test_a_large_update_goes_on_beside_a_lost_node_whose_replicas_follow_later():
     async with simulated_cluster(workers=1) as cluster:
         await cluster.shoal(
@@ -406,7 +405,7 @@ async def test_an_update_names_a_node_that_dies_with_a_successor():
 
 @pytest.mark.parametrize(
     "options",
-    ["", "--replicas-max-per-node 1", pytest.param("--apart web", marks=pytest.mark.release_check)],
+    ["", "--replicas-max-per-node 1", "--apart web"],
 )
 async def test_a_node_that_dies_in_an_update_of_all_replicas_holds_only_its_own(options):
     async with simulated_cluster(workers=1) as cluster:
@@ -433,7 +432,7 @@ async def test_an_update_that_rules_out_the_lost_node_ends_during_the_loss_grace
         assert "shoal node drain w1" in result.output
 
 
-@pytest.mark.parametrize("mode", ["ingress", pytest.param("host", marks=pytest.mark.release_check)])
+@pytest.mark.parametrize("mode", ["ingress", "host"])
 async def test_the_port_of_a_replica_that_was_left_out_is_not_judged(mode):
     async def release(version):
         rules = {

@@ -3,8 +3,6 @@
 import asyncio
 import contextlib
 
-import pytest
-
 from node.membership.restart_announcer import announce_restart
 from tests.sim.cluster.steps import placing_on
 from tests.support.cluster.cluster import simulated_cluster
@@ -57,7 +55,6 @@ async def test_the_next_leader_keeps_the_tasks_of_the_last_one():
             assert runs_on(cluster, "db") == [leader.name]
 
 
-@pytest.mark.release_check
 async def test_the_hold_ends_when_the_machine_fails():
     async with simulated_cluster(workers=1) as cluster, held(cluster, cluster["w1"], limit_s=300):
         await cluster["w1"].stop_daemon()

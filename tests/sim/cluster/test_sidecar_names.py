@@ -112,7 +112,6 @@ async def test_a_service_that_would_stop_working_keeps_its_network(monkeypatch, 
         assert app.is_up
 
 
-@pytest.mark.release_check
 async def test_it_waits_for_old_nodes_and_outlasts_the_network_of_its_vip(monkeypatch):
     async with simulated_cluster() as cluster:
         await up_as_last_release(cluster, monkeypatch)

@@ -200,7 +200,6 @@ async def test_a_stopped_stack_is_backed_up_and_restored_without_a_start(monkeyp
         assert only_process(cluster, "shop_db").read("/data/rows") == "saved"
 
 
-@pytest.mark.release_check
 async def test_a_large_service_stops_in_the_middle_of_an_update():
     async with simulated_cluster() as cluster:
         await deploy(cluster, "shop", {"web": {"image": "web:1", "scale": LARGE}})
@@ -215,7 +214,6 @@ async def test_a_large_service_stops_in_the_middle_of_an_update():
         assert images == {"shop_web.1": "web:2", "shop_web.2": "web:2"}
 
 
-@pytest.mark.release_check
 async def test_a_lost_leader_neither_blocks_nor_undoes_a_stop():
     async with simulated_cluster(managers=3) as cluster:
         app = {"image": "app", "depends_on": ["db"], "deploy": {"mode": "global"}}
@@ -233,7 +231,6 @@ async def test_a_lost_leader_neither_blocks_nor_undoes_a_stop():
         assert len(running(cluster)) == 4
 
 
-@pytest.mark.release_check
 async def test_a_stopped_stack_can_be_rolled_back_moved_and_removed():
     async with simulated_cluster(workers=1) as cluster:
         await cluster.shoal("swarm update --task-history-limit 0")
@@ -259,7 +256,6 @@ async def test_a_stopped_stack_can_be_rolled_back_moved_and_removed():
         await cluster.until(lambda: "shop_db" not in services(cluster))
 
 
-@pytest.mark.release_check
 async def test_the_start_decides_the_outcome_of_a_stored_deployment():
     async def states():
         return {
@@ -279,9 +275,7 @@ async def test_the_start_decides_the_outcome_of_a_stored_deployment():
         assert only_process(cluster, "shop_web").env["KEY"] == "old"
 
 
-@pytest.mark.parametrize(
-    "scale", [{"replicas": 2}, pytest.param({"mode": "global"}, marks=pytest.mark.release_check)]
-)
+@pytest.mark.parametrize("scale", [{"replicas": 2}, {"mode": "global"}])
 async def test_start_revives_what_the_restart_policy_gave_up_on(scale):
     async with simulated_cluster() as cluster:
         cluster.registry.push("job:latest", JOB)
@@ -299,7 +293,6 @@ async def test_start_revives_what_the_restart_policy_gave_up_on(scale):
         assert task_states(cluster, "shop_setup") == ["complete"]
 
 
-@pytest.mark.release_check
 @pytest.mark.parametrize(
     ("broken", "restart"), [("migrate", "always"), ("web", "always"), ("web", "no")]
 )

@@ -90,7 +90,6 @@ async def test_a_redis_with_settings_waits_for_a_drained_node_once_it_has_saved(
         assert ("s_app-data" in await why(cluster)) is saves_at_stop
 
 
-@pytest.mark.release_check
 async def test_a_write_on_a_node_that_was_cut_off_is_named_when_it_returns():
     home = {"labels": {"shoal.volumes": "home"}}
     async with deployed_on_worker({"image": "app:1", "deploy": home}) as cluster:
@@ -105,7 +104,6 @@ async def test_a_write_on_a_node_that_was_cut_off_is_named_when_it_returns():
         assert "earlier files of its volume s_app-data are on w1" in await why(cluster)
 
 
-@pytest.mark.release_check
 async def test_redis_returns_to_an_older_dump_only_by_choice():
     async with deployed_on_worker({"image": "redis:7"}) as cluster:
         append_to(app(cluster), DUMP, "5 jobs")
@@ -139,7 +137,6 @@ async def test_a_rollback_of_redis_sets_the_newer_dump_aside():
         assert "s_app-data" not in (await cluster.attempt("why")).output
 
 
-@pytest.mark.release_check
 async def test_an_upgrade_adopts_the_volume_of_a_running_redis():
     async with simulated_cluster() as cluster:
         for image in ("redis:7", "redis:8"):
@@ -192,7 +189,6 @@ async def test_a_check_makes_only_the_missing_backups_of_data(monkeypatch):
         assert {one.name for one in repository.snapshots if one.stack} == {"s_app-data"}
 
 
-@pytest.mark.release_check
 async def test_a_recovery_does_not_wait_for_an_unwritten_volume(monkeypatch):
     service = {"image": "plain:1", "volumes": ["files:/files"]}
     async with deployed_on_worker(service, volumes=["files"]) as cluster:
@@ -207,7 +203,6 @@ async def test_a_recovery_does_not_wait_for_an_unwritten_volume(monkeypatch):
         assert app(cluster).read("/files/upload") == "cat"
 
 
-@pytest.mark.release_check
 async def test_a_write_just_before_a_power_cut_is_named_when_the_node_returns():
     home = {"labels": {"shoal.volumes": "home"}}
     async with deployed_on_worker({"image": "app:1", "deploy": home}) as cluster:
@@ -219,7 +214,6 @@ async def test_a_write_just_before_a_power_cut_is_named_when_the_node_returns():
         assert "earlier files of its volume s_app-data are on w1" in await why(cluster)
 
 
-@pytest.mark.release_check
 async def test_a_task_that_would_return_to_its_unwritten_volume_is_not_rebalanced():
     home = {"labels": {"shoal.volumes": "home"}}
     async with deployed_on_worker({"image": "app:1", "deploy": home}) as cluster:
@@ -241,7 +235,6 @@ async def test_the_old_task_keeps_its_empty_directory_while_the_next_is_prepared
         assert app(cluster).read("/data/readme") == "8"
 
 
-@pytest.mark.release_check
 @pytest.mark.parametrize(
     ("volumes", "has_saved"), [((), True), (("/data",), True), ((), False)], ids=str
 )
@@ -264,7 +257,7 @@ async def test_redis_returns_to_no_older_dump_from_an_image_without_a_volume(vol
 
 @pytest.mark.parametrize(
     ("image", "is_set_aside"),
-    [("redis:7", True), pytest.param("valkey:8", False, marks=pytest.mark.release_check)],
+    [("redis:7", True), ("valkey:8", False)],
 )
 async def test_a_redis_that_saves_starts_empty_only_on_its_way_back(image, is_set_aside):
     redis = {"image": "redis:8", "command": "redis-server --appendonly yes"}
@@ -281,7 +274,6 @@ async def test_a_redis_that_saves_starts_empty_only_on_its_way_back(image, is_se
         assert [path.name.startswith("set-aside-") for path in data.iterdir()] == [is_set_aside] * 2
 
 
-@pytest.mark.release_check
 async def test_a_change_from_redis_to_valkey_warns_of_the_dump():
     async with deployed_on_worker({"image": "redis:8"}) as cluster:
         cluster.registry.push("valkey:8", volumes=("/data",))
@@ -298,9 +290,7 @@ def set_aside_texts(cluster):
     return [path.read_text() for path in files]
 
 
-@pytest.mark.parametrize(
-    "is_overtaken", [pytest.param(False, marks=pytest.mark.release_check), True]
-)
+@pytest.mark.parametrize("is_overtaken", [False, True])
 async def test_the_writes_of_a_task_that_never_serves_stop_no_other(is_overtaken):
     check = {"test": "true", "interval": "2s", "retries": 6}
     service = {"image": "app:1", "healthcheck": check, "deploy": ROUTED}
@@ -319,7 +309,6 @@ async def test_the_writes_of_a_task_that_never_serves_stop_no_other(is_overtaken
         assert not cluster.view().find(Service, name="s_app")[0].anonymous_volumes[0].is_unwritten
 
 
-@pytest.mark.release_check
 async def test_the_writes_of_a_task_that_has_served_stay_if_it_ends_first():
     async with deployed_on_worker({"image": "app:1", "deploy": ROUTED}) as cluster:
         push_writer(cluster, "app:3")
@@ -343,9 +332,7 @@ async def test_bytecode_caches_change_no_order():
 
 
 @pytest.mark.parametrize("image", ["app:1", "redis:7"])
-@pytest.mark.parametrize(
-    "writes_again", [False, pytest.param(True, marks=pytest.mark.release_check)]
-)
+@pytest.mark.parametrize("writes_again", [False, True])
 async def test_a_drain_back_to_older_files_warns_too(image, writes_again):
     async with deployed_on_worker({"image": image}) as cluster:
         append_to(app(cluster), DUMP, "old")
