@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from common.host.memory_tuning import YOUNG_MAX, freeze_gc
-from tests.support.ci_sample import mark_rest_of_matrices
+from tests.support.ci_sample import THIRD, choose_third, mark_rest_of_matrices
 from tests.support.file_times import TimeRecorder
 from tests.support.missing_programs import fail_if_program_is_missing
 from tests.support.missing_rights import require_containers
@@ -27,6 +27,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     gc.set_threshold(YOUNG_MAX)
+    os.environ[THIRD] = str(choose_third(config.rootpath))  # so that the workers of xdist agree
     log = os.environ.get("SHOAL_TEST_TIMES")
     # The workers of xdist send their reports to the main process.
     if log and not hasattr(config, "workerinput"):
@@ -45,7 +46,12 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects by markers
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    mark_rest_of_matrices(items)
+    mark_rest_of_matrices(items, int(os.environ[THIRD]))
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    if "release_check" in terminalreporter.config.option.markexpr:
+        terminalreporter.write_line(f"The third of the long matrices: {THIRD}={os.environ[THIRD]}")
 
 
 def pytest_collection_finish() -> None:

@@ -1,10 +1,15 @@
 """Leaves further random cases and planted bugs to `make check` and `make release-check`."""
 
-from collections import Counter
+import os
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 
 import pytest
 
+from tests.support.working_tree import GitError, git
+
+THIRD = "SHOAL_TEST_THIRD"
 _SEEDS_MIN = 4
 _MATRIX_STEP = 3
 
@@ -18,15 +23,29 @@ def mark_further_seed(item: pytest.Item) -> None:
                     item.add_marker("release_check")
 
 
-def mark_rest_of_matrices(items: Iterable[pytest.Item]) -> None:
+def choose_third(root: Path) -> int:
+    """Return which third of the long matrices CI runs: 1, 2 or 3. The last commit decides."""
+    if named := os.environ.get(THIRD):
+        if named not in ("1", "2", "3"):
+            raise pytest.UsageError(f"{THIRD} is {named!r}; use 1, 2 or 3")
+        return int(named)
+    try:
+        return int(git(root, "rev-parse", "HEAD"), 16) % _MATRIX_STEP + 1
+    except GitError:  # an archive has no commit
+        return 1
+
+
+def mark_rest_of_matrices(items: Iterable[pytest.Item], third: int) -> None:
     """If a test has the marker `long_matrix`, CI runs every third of the cases that are left."""
-    counts: Counter[str] = Counter()
+    matrices = defaultdict(list)
     for item in items:
         if item.get_closest_marker("long_matrix") and not item.get_closest_marker("release_check"):
-            test = item.nodeid.partition("[")[0]
-            if counts[test] % _MATRIX_STEP:
+            matrices[item.nodeid.partition("[")[0]].append(item)
+    for cases in matrices.values():
+        first = (third - 1) % len(cases)  # a test with two cases has no third one
+        for index, item in enumerate(cases):
+            if index % _MATRIX_STEP != first:
                 item.add_marker("release_check")
-            counts[test] += 1
 
 
 def first_in_ci(*cases: object) -> Sequence[object]:
