@@ -92,13 +92,16 @@ test-rest: ## what CI runs after `make test`: simulations, slow unit tests, the 
 behaviour-diff: setup ## print what has become worse since a commit: make behaviour-diff BASE=main, also SEEDS=100
 	@$(BIN)/python -m tests.support.behaviour_diff --base '$(BASE)' $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
 
-FINDERS := sim outage-finder volume-finder project-finder sequence-finder route-finder release-finder advice-finder guard-finder role-finder chaos
+.PHONY: mutants
+mutants: setup ## plant bugs in the lines that are new since a commit, and print those that no test notices: make mutants BASE=main, also SEED=7 COUNT=10
+	@$(BIN)/python -m tests.support.mutants --base '$(BASE)' $(if $(SEED),--seed $(SEED)) $(if $(COUNT),--count $(COUNT)) $(ARGS)
+
+FINDERS := sim cluster-finder volume-finder project-finder route-finder release-finder advice-finder guard-finder role-finder chaos
 
 # `lab-tests` runs whole files, because a long case may need what an earlier test has set up.
 .PHONY: release-check
-release-check: ## all that a release needs: CI, long lab cases, finders, upgrades, CPU time, virtual machines (root; hours)
-	./.ci/run
-	SHOAL_TEST_CI=1 $(MAKE) --jobs=1 --keep-going MINUTES=10 check kernel-tests lab-tests $(FINDERS) upgrade-test bench-regression vms
+release-check: packages setup ## all that a release needs and that has not yet passed on this code: CI, long lab cases, finders, upgrades, CPU time, virtual machines (root; hours)
+	@$(BIN)/python -m tests.support.release_check check kernel-tests lab-tests $(FINDERS) upgrade-test bench-regression vms
 
 ##@ Parts of CI
 
@@ -252,13 +255,9 @@ volume-finder: setup ## look for commands and faults that lose files of volumes:
 project-finder: setup ## look for deployments that lose files or variables: make project-finder SEEDS=2000, or SEEDS=500-599
 	@$(BIN)/python -m tests.support.finders.project_finder $(if $(SEEDS),--seeds $(SEEDS)) $(if $(STEPS),--steps '$(STEPS)') $(ARGS)
 
-.PHONY: sequence-finder
-sequence-finder: setup ## look for what stop, down or deploying single services changes: make sequence-finder SEEDS=2000, or SEEDS=500-599
-	@$(BIN)/python -m tests.support.finders.sequence_finder $(if $(SEEDS),--seeds $(SEEDS)) $(if $(STEPS),--steps '$(STEPS)') $(ARGS)
-
-.PHONY: outage-finder
-outage-finder: setup ## look for updates and drains that make a fault worse: make outage-finder SEEDS=500, or SEEDS=500-599
-	@$(BIN)/python -m tests.support.finders.outage_finder $(if $(SEEDS),--seeds $(SEEDS)) $(if $(CASE),--case '$(CASE)') $(ARGS)
+.PHONY: cluster-finder
+cluster-finder: setup ## look for broken guarantees in the whole life of a cluster: make cluster-finder SEEDS=500, or SEEDS=500-599
+	@$(BIN)/python -m tests.support.finders.cluster_finder $(if $(SEEDS),--seeds $(SEEDS)) $(ARGS)
 
 .PHONY: role-finder
 role-finder: packages setup ## look for ways out of a role, until Ctrl-C: make role-finder MINUTES=20, or one: SEED=7 (root)
