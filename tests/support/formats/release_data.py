@@ -13,6 +13,7 @@ there. DIRECTORY gets:
     messages.json    what its nodes send in messages that leave no trace on a disk
     project.tar.xz   state directory of another manager, with a Compose project
     tenant.tar.xz    that of a third one, with a role's stack, named routes and a removed stack
+    stacks.tar.xz    that of a fourth one, with the stacks of `release_stacks.py`
 
 Needs root, an x86-64 machine, and Debian's pebble and restic.
 """
@@ -43,6 +44,7 @@ from lab.machine import Machine
 from lab.pebble import Pebble
 from tests.support.fakes import fake_csi
 from tests.support.formats.release_project import deploy_and_remove, deploy_project
+from tests.support.formats.release_stacks import Stacks
 from tests.support.formats.release_tenant import Tenant
 from tests.support.lab.hidden_files import hide_from_machines, laptop_directory
 
@@ -272,10 +274,16 @@ def write_tenant(target: Path) -> None:
         deploy_and_remove(laptop_directory(cluster) / "site", tenant.as_admin)
 
 
+def write_stacks(target: Path) -> None:
+    with packed_cluster(target / "stacks.tar.xz") as cluster:
+        Stacks(cluster, Path.cwd()).create()
+
+
 def main(target: Path) -> None:
     """Write all archives into the directory `target`."""
     target.mkdir(parents=True, exist_ok=True)
     write_messages(target / "messages.json")
+    write_stacks(target)
     write_tenant(target)
     write_project(target)
     with TemporaryDirectory() as temporary:
