@@ -12,7 +12,7 @@ from lab.namespaces import LabError
 
 PRESENT = Path(__file__).resolve().parents[1]  # the directory with the current code
 COMMITS = release_commits.COMMITS
-LAST = list(COMMITS)[-1]  # the only release that has to work in a cluster with the current code
+LAST = list(COMMITS)[-1]  # the only release whose managers have to work with the current code
 _PACKAGES = ("common", "manager", "node", "worker")  # the Python packages that a daemon needs
 
 

@@ -191,7 +191,7 @@ class NodeUpgrader:
             return
         files = [f"shoal_{release}_{arch}.deb" for release, arch in missing]
         skips = any(release != VERSION for release, _ in missing)
-        why = "only consecutive releases work together, and " if skips else ""
+        why = "managers cannot skip a release, and " if skips else ""
         lines = [f"{why}this command cannot build {', '.join(files)}."]
         lines += ["In a complete clone of Shoal, run:"]
         lines += [f"    {build_command(*package)}" for package in missing]

@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from common.release_versions import FLOOR
+from common.release_versions import FLOOR, next_release
 from common.version import VERSION
 from lab import images
 from lab.api import wait_until
 from lab.machine import Machine
+from lab.scenario import SERVICE
 from lab.upgrade import PRESENT, Upgrade
 from tests.upgrade.stored_volume import Database
 
@@ -65,6 +66,40 @@ def test_an_old_worker_is_refused_and_keeps_its_containers(upgrade: Upgrade, old
     upgrade.wait_running(1, "db")
     assert containers(worker) == running
     database.update()
+
+
+def test_a_worker_at_the_floor_keeps_working_after_the_upgrade(upgrade: Upgrade) -> None:
+    upgrade.up(FLOOR, machines=2, managers=1)
+    manager, worker = upgrade.cluster.machines
+    upgrade.shoal(manager, "node", "update", "--availability", "drain", manager.name)
+    upgrade.serve(replicas=2)
+    database = Database(upgrade)
+    running = containers(worker)
+
+    upgrade.change(manager, PRESENT)
+    database.update()
+    upgrade.finish()
+    assert cluster_release(manager) == VERSION
+    upgrade.change(worker, FLOOR)
+    assert len(running.items() & containers(worker).items()) == len(running) - 1
+    database.update()
+    upgrade.join("worker", FLOOR, via=manager)
+    upgrade.cluster.load(images.web_archive(upgrade.cluster.directory, 1))
+    upgrade.shoal(manager, "service", "scale", f"{SERVICE}=4")
+    assert containers(upgrade.cluster.machines[-1])
+    assert upgrade.lost_nodes() == []
+
+
+def test_a_leader_at_the_floor_names_the_release_in_between(upgrade: Upgrade) -> None:
+    upgrade.up(FLOOR, machines=2, managers=1)
+    manager, worker = upgrade.cluster.machines
+    worker.stop_daemon()
+    upgrade.start(worker, PRESENT)
+    advice = f"install release {next_release(FLOOR)} on it"
+    path = f"/nodes/{worker.name}"
+    wait_until(lambda: advice in str(manager.api.get(path)["Status"]), "the worker is refused", 60)
+    upgrade.change(manager, next_release(FLOOR))
+    upgrade.wait_back(worker)
 
 
 def test_one_new_manager_among_old_ones_changes_nothing(upgrade: Upgrade) -> None:

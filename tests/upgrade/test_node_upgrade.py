@@ -9,9 +9,11 @@ from pathlib import Path
 import pytest
 
 from common.package_versions import VERSION_FILE
+from common.release_versions import FLOOR
 from common.version import VERSION
 from lab import release
 from lab.api import wait_until
+from lab.scenario import SERVICE
 from lab.upgrade import Upgrade
 from package.code_version import PACKAGES
 from tests.support.lab.ssh_lab import PASSWORD, Laptop, preinstall, rent, small_package
@@ -166,6 +168,24 @@ def test_it_stops_at_a_manager_that_does_not_return_and_goes_on_from_there(
     (first.directory / "broken").unlink()
     assert f"All nodes have {VERSION}." in laptop.shoal(*words)
     assert installations(upgrade) == [f"{one.name} {VERSION}" for one in (first, second, leader)]
+
+
+def test_a_worker_at_the_floor_can_be_left_out_and_follow_in_one_step(upgrade: Upgrade) -> None:
+    laptop = start(upgrade, FLOOR, machines=2, managers=1)
+    m1, m2 = upgrade.cluster.machines
+    upgrade.serve(replicas=2)
+    before = m2.api.get("/containers/json")
+    said = laptop.shoal(*UPGRADE, f"--package={release.LAST}.deb", f"root@{m1.ip}")
+    assert f"m2 was not named, and still has {FLOOR}" in said
+    upgrade.finish()
+    upgrade.shoal(m1, "service", "scale", f"{SERVICE}=4")
+    assert len(m2.api.get("/containers/json")) > len(before)
+    tasks = upgrade.tasks()
+
+    remote = ("-H", f"ssh://root@{m1.ip}")
+    assert f"All nodes have {VERSION}." in laptop.shoal(*remote, *UPGRADE, f"root@{m2.ip}")
+    assert installations(upgrade) == [f"m1 {release.LAST}", f"m1 {VERSION}", f"m2 {VERSION}"]
+    assert upgrade.tasks() == tasks
 
 
 def test_a_single_manager_passes_each_release_and_a_stopped_worker_follows(

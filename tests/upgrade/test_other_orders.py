@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from common.release_versions import FIRST
+from common.release_versions import FIRST, FLOOR, is_older
 from lab.api import wait_until
 from lab.machine import Machine
 from lab.release import COMMITS, LAST
@@ -80,7 +80,7 @@ def test_all_managers_lose_power_and_start_with_the_new_release(
     write(managers[0], "before")
     written = stored(managers[0])
     old_cluster.cluster.each(Machine.kill, managers)
-    if first_release != LAST:  # the managers would refuse it
+    if is_older(first_release, FLOOR):  # the managers would refuse it
         worker = old_cluster.cluster.machine("m4")
         worker.stop_daemon()
         old_cluster.start(worker, PRESENT)

@@ -19,7 +19,7 @@ def test_running_containers_get_the_rules(upgrade: Upgrade, tmp_path: Path) -> N
     # Each kind of probe finds a hole in this release. So their silence below means something.
     ways = {"TCP", "UDP", "frame", "VXLAN", "echoed VXLAN", "forged", "forged VXLAN"}
     assert {leak.how for leak in Walk(world).leaks} == ways
-    for version in list(COMMITS)[2:]:  # only consecutive releases work together
+    for version in list(COMMITS)[2:]:  # managers cannot skip a release
         for node in world.nodes:
             upgrade.change(node, version)
     for node in world.nodes:
