@@ -1,12 +1,17 @@
 """The images of scenarios. Their programs take about as long as the real ones."""
 
+import asyncio
 import dataclasses
+import json
+import re
 from typing import Any
 
 from tests.support.cluster.registry import Program, Registry
 from tests.support.cluster.shim import Process
 
 _HEALTH_CHECK = {"Test": ["CMD", "check"], "Interval": 2 * 10**9, "StartPeriod": 20 * 10**9}
+PULL_S = 20  # of a release that is `big`
+DATA = "/data"
 _PGDATA = "/var/lib/postgresql/data"
 
 
@@ -95,10 +100,58 @@ IMAGES = {
 }
 
 
-def fill(registry: Registry) -> None:
-    for tag, image in IMAGES.items():
+def _write_log(process: Process) -> None:
+    process.write(f"{DATA}/app.log", "starting")
+
+
+_CRASH = {"exits_after_s": 1, "exit_code": 1}
+# What the words after a release's number change in its program.
+_TRAITS: dict[str, dict[str, Any]] = {
+    "slow": {"boot_s": 15},
+    "big": {},
+    "unhealthy": {"is_healthy": False},
+    "crashes": _CRASH,
+    "500": {"http_status": 500},
+    "writes": {"on_start": _write_log},
+}
+_RELEASE = re.compile(rf"\b(web|api|wiki|migrate):(\d+)((?:-(?:{'|'.join(_TRAITS)}))*)(?![\w.-])")
+
+
+def find_release(tag: str) -> Image | None:
+    """Return the image of a tag such as `web:7` or `wiki:4-writes-crashes`."""
+    match = _RELEASE.fullmatch(tag)
+    if tag in IMAGES or match is None:
+        return IMAGES.get(tag)
+    name, number, traits = match.groups()
+    image = {"wiki": _wiki(int(number)), "migrate": _migration()}.get(name) or _web()
+    for trait in traits.split("-")[1:]:
+        image.program = dataclasses.replace(image.program, **_TRAITS[trait])
+    return image
+
+
+def fill(registry: Registry, text: str) -> None:
+    """Push `IMAGES`, and the releases that `text` names."""
+    releases = sorted({match[0] for match in _RELEASE.finditer(text)} - IMAGES.keys())
+    for tag in (*IMAGES, *releases):
+        image = find_release(tag)
+        assert image is not None
         image.push(registry, tag)
     registry.remove("web:missing")
+    _delay_pulls(registry, [tag for tag in releases if "-big" in tag])
+
+
+def _delay_pulls(registry: Registry, tags: list[str]) -> None:
+    """Delay the first blob of each pull. The registries of older commits have no such setting."""
+
+    async def answer_late(request: Any) -> Any:
+        if request.path.rpartition("/")[2] in slow_blobs:
+            await asyncio.sleep(PULL_S)
+        return await answer(request)
+
+    manifests = (registry._contents[registry.digest_of(tag)] for tag in tags)
+    slow_blobs = {json.loads(manifest)["config"]["digest"] for manifest in manifests}
+    answer = registry._answer
+    registry._answer = answer_late
 
 
 def find_name(program: Program) -> str | None:

@@ -3,6 +3,7 @@
 import asyncio
 import collections
 import re
+from collections.abc import Callable
 
 from tests.support.cluster.cluster import SimulatedCluster
 from tests.support.cluster.shim import Process
@@ -27,6 +28,7 @@ class Observer:
         self._gaps_s: dict[str, float] = collections.defaultdict(float)
         self._overlaps: set[str] = set()
         self.down: set[str] = set()  # the services that have served, and do not now
+        self.on_sample: Callable[[list[Process]], object] = lambda serving: None
 
     def watch(self, service: str, path: str) -> None:
         self._watched[service].add(path)
@@ -38,7 +40,9 @@ class Observer:
             await asyncio.sleep(SAMPLE_S)
 
     def _sample(self) -> None:
-        services = {process.service for process in serving(self._cluster) if process.open_ports}
+        processes = [process for process in serving(self._cluster) if process.open_ports]
+        self.on_sample(processes)
+        services = {process.service for process in processes}
         self._have_served |= services
         self.down = self._have_served - services
         for service in self.down:
@@ -100,7 +104,7 @@ class Observer:
 
     def _without_ids(self, process: Process, volume: str) -> str:
         """Number the random names of each service's volumes, as in `<1>`."""
-        if volume.startswith(str(self._cluster.project.parent)):
+        if volume.startswith((str(self._cluster.project.parent), str(self._cluster.shared))):
             return "<bind>"  # such as a node's copy of a file of the project
         numbers = self._random_names[process.service]
 

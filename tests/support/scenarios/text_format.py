@@ -9,8 +9,15 @@ from pathlib import Path
 from tests.support.scenarios.images import IMAGES
 
 INDENT = "    "
-FAULTS = ("power-off", "shut-down", "kill-daemon", "stop-daemon", "freeze", "cut-off")
+REPAIR_OF = {
+    **dict.fromkeys(("power-off", "shut-down", "kill-daemon", "stop-daemon"), "start"),
+    "freeze": "thaw",
+    "cut-off": "reconnect",
+}
+FAULTS = tuple(REPAIR_OF)
 REPAIRS = ("start", "thaw", "reconnect")
+COMMAND_VERBS = ("shoal", "on", "as", "for")  # their last argument is a command line
+INSTANT_VERBS = ("file", "edit", "set", "put", "push", "write", "watch")  # no daemon notices these
 
 _MACHINE = r"[mw][1-9]"
 _PROJECT_FILE = r"(?!/|\S*\.\.)[\w./-]+"
@@ -18,9 +25,13 @@ _PROJECT_FILE = r"(?!/|\S*\.\.)[\w./-]+"
 _GRAMMAR = {
     "shoal": ("ARGUMENTS", r"(.+)"),
     "on": ("MACHINE: shoal ARGUMENTS", rf"({_MACHINE}): shoal (.+)"),
+    "as": ("ci: shoal ARGUMENTS", r"ci: shoal (.+)"),
+    "for": ("SECONDSs: shoal ARGUMENTS", r"(\d+)s: shoal (.+)"),
     "join": ("MACHINE", rf"({_MACHINE})"),
     "file": ("NAME", rf"({_PROJECT_FILE})"),
     "edit": ("NAME: OLD -> NEW", rf"({_PROJECT_FILE}): (.+) -> (.+)"),
+    "set": ("NAME: KEY.KEY = VALUE", rf"({_PROJECT_FILE}): (\S+) = (.+)"),
+    "put": ("NAME: TEXT", rf"({_PROJECT_FILE}): (.+)"),
     "push": ("IMAGE as TAG", r"(\S+) as ([a-z]+:[\w.]+)"),
     "write": ("TASK /PATH: TEXT", r"(\S+) (?!\S*\.\.)(/\S+): (.+)"),
     "watch": ("SERVICE /PATH", r"(\S+) (?!\S*\.\.)(/\S+)"),
@@ -54,7 +65,7 @@ class Action:
             raise self.error(f"expected `{self.verb} {usage}`")
         if self.verb == "push" and match[1] not in IMAGES:
             raise self.error(f"unknown image {match[1]!r}; there are: {', '.join(IMAGES)}")
-        if self.verb in ("shoal", "on"):
+        if self.verb in COMMAND_VERBS:
             try:
                 shlex.split(self.text)
             except ValueError as error:
