@@ -15,7 +15,7 @@ from tests.support.cluster.registry import Program
 from tests.support.cluster.shim import Process
 from tests.support.cluster.sidecars import escapes
 from tests.support.finders.outage_finder.case import FAULTS, OPERATIONS, SHAPES, Case, Fault
-from tests.support.finders.outage_finder.wake_ups import watch_for_missed_wake_ups
+from tests.support.finders.cluster_finder.wake_ups import watch_for_missed_wake_ups
 from tests.support.simulation.virtual_time import VirtualTimeLoop
 
 _SAMPLE_S = 0.25
@@ -31,7 +31,7 @@ class Outcome:
     # By machine: the first moment at which it had all of several replicas
     sole_hosts: dict[str, float] = dataclasses.field(default_factory=dict)
     stop_orders: dict[str, float] = dataclasses.field(default_factory=dict)  # by task id
-    missed_wake_ups: set[str] = dataclasses.field(default_factory=set)
+    missed_wake_ups: dict[str, float] = dataclasses.field(default_factory=dict)
     escapes: list[str] = dataclasses.field(default_factory=list)  # of a sidecar
     has_settled: bool = False
     ends_in_outage: bool = False

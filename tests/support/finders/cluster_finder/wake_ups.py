@@ -2,8 +2,9 @@
 
 import asyncio
 
+from common.model.task import Task, TaskState
 from manager.control.chunked_iteration import exhaust_iterator
-from manager.store.change import PROVISIONAL
+from manager.store.change import PROVISIONAL, Event
 from manager.store.view import Tx
 from tests.support.cluster.cluster import SimulatedCluster
 from tests.support.fakes.memory_proposer import LoopClock
@@ -12,8 +13,8 @@ _LOOK_S = 5.0
 _REACTION_S = 2.5  # the running loops may wait so long, such as for nodes after an election
 
 
-async def watch_for_missed_wake_ups(cluster: SimulatedCluster, missed: set[str]) -> None:
-    """Add what fresh loops would write and the running ones do not, until cancelled."""
+async def watch_for_missed_wake_ups(cluster: SimulatedCluster, missed: dict[str, float]) -> None:
+    """Add what fresh loops would write and the running ones do not, and when, until cancelled."""
     while True:
         await asyncio.sleep(_LOOK_S)
         leader = cluster.find_leader()
@@ -22,7 +23,7 @@ async def watch_for_missed_wake_ups(cluster: SimulatedCluster, missed: set[str])
         version = cluster.view().version
         await asyncio.sleep(_REACTION_S)
         if cluster.find_leader() is leader and cluster.view().version == version:
-            missed.update(writes)
+            missed |= dict.fromkeys(set(writes) - missed.keys(), asyncio.get_running_loop().time())
 
 
 def _writes_of_fresh_loops(cluster: SimulatedCluster) -> list[str]:
@@ -36,6 +37,15 @@ def _writes_of_fresh_loops(cluster: SimulatedCluster) -> list[str]:
         loop.reconcile(tx, now)
         name = type(getattr(loop, "_loop", loop)).__name__
         writes += [
-            f"{name} would {event.action} a {type(event.object).__name__}" for event in tx.events
+            f"{name} would {event.action} a {type(event.object).__name__}"
+            for event in tx.events
+            if not _trims_history(event)
         ]
     return writes
+
+
+def _trims_history(event: Event) -> bool:
+    """A slot's oldest task goes when the newest one runs or ends, and not when that is created."""
+    task = event.object
+    is_history = isinstance(task, Task) and task.desired_state is not TaskState.REMOVE
+    return is_history and event.action == "remove"

@@ -1,0 +1,77 @@
+"""No planned stop takes the last serving replica while another one is on its way."""
+
+from collections.abc import Iterator
+
+from tests.support.finders.cluster_finder.history import NEVER, History, Run, Spec, listed
+from tests.support.finders.cluster_finder.judges.expectations import Finding, has_local_data
+
+SCALING = "last replica: scaling down stops it while another one starts"
+UPDATE = "last replica: an update stops it while another one starts"
+GLOBAL_UPDATE = "last replica: the update of a global service stops it while another one starts"
+NODE_CHANGE = "last replica: a change of its node stops it while another one starts"
+BATCH = "last replica: one batch of an update stops all serving replicas"
+KINDS = (SCALING, UPDATE, GLOBAL_UPDATE, NODE_CHANGE, BATCH)
+
+_NOTICE_S = 3  # the leader may not know what has happened so shortly before a stop
+_SIGNAL_S = 10  # a task gets no more visitors at most so long before its stop signal
+_BATCH_S = 1.5
+_FORCED = ("stack stop", "stack rm", "stack kill", "service rm", "swarm leave", "volume move")
+
+
+def findings(history: History) -> Iterator[Finding]:
+    for run in history.runs:
+        if not run.served or run.signal_s == NEVER:
+            continue
+        at_s = run.served[-1][1]
+        spec = history.spec(run.service, at_s)
+        if spec is None or run.signal_s - at_s > _SIGNAL_S or history.serving(run.service, at_s):
+            continue
+        if not _is_forced(history, run, spec, at_s):
+            yield from _judge_stop(history, run, spec, at_s)
+
+
+def _is_forced(history: History, run: Run, spec: Spec, at_s: float) -> bool:
+    for command in history.commands_within(history.end_before(at_s).at_s, at_s):
+        request = command.request
+        is_meant = request.is_about_nodes or request.names(run.service)
+        if is_meant and (request.command in _FORCED or "--move-volumes" in request.options):
+            return True
+    faults = history.faults_within(at_s - _SIGNAL_S, run.signal_s)
+    is_lost = any(fault.target == run.machine for fault in faults)
+    is_switched_off = spec.replicas == 0 or (spec.replicas is None and spec.fits_nowhere)
+    return is_lost or is_switched_off or spec.is_sidecar
+
+
+def _judge_stop(history: History, run: Run, spec: Spec, at_s: float) -> Iterator[Finding]:
+    others = [other for other in history.runs_of(run.service) if other.slot != run.slot]
+    recent = [other for other in others if other.serves_within(at_s - _NOTICE_S, at_s)]
+    coming = [other for other in others if _is_coming(other, at_s)]
+    motive = _motive(history, run, spec, at_s)
+    slots = spec.replicas or len({run.slot, *(other.slot for other in recent + coming)})
+    parallelism = spec.rollback_parallelism if "rollback" in spec.status else spec.parallelism
+    if motive in (UPDATE, GLOBAL_UPDATE) and not 0 < parallelism < slots:
+        return  # the user has asked for all replicas at once
+    if coming and not recent and motive:
+        yield Finding(motive, at_s, f"{run} stops, while {listed(coming)} starts")
+    batch = [other for other in recent if abs(other.signal_s - run.signal_s) < _BATCH_S]
+    if batch and motive in (UPDATE, GLOBAL_UPDATE):
+        yield Finding(BATCH, at_s, f"{listed([run, *batch])} stop, of {slots} replicas")
+
+
+def _is_coming(run: Run, at_s: float) -> bool:
+    is_booting = run.is_sound and run.runs_at(at_s) and at_s < run.started_s + run.boot_s
+    return is_booting and run.signal_s > at_s + _BATCH_S
+
+
+def _motive(history: History, run: Run, spec: Spec, at_s: float) -> str:
+    """Return the kind of finding that names why the replica was stopped, if that is a choice."""
+    node = history.ends[history.step_at(at_s)].nodes.get(run.machine)
+    commands = history.commands_within(history.end_before(at_s).at_s, at_s)
+    is_named = any(run.machine in one.request.arguments for one in commands)
+    if is_named or node is None or not node.is_active:
+        # The task of a global service, or one with a volume, has nowhere to go.
+        return "" if spec.replicas is None or has_local_data(spec) else NODE_CHANGE
+    before = history.spec(run.service, at_s - _SIGNAL_S)
+    if before and (spec.replicas or 0) < (before.replicas or 0):
+        return SCALING
+    return GLOBAL_UPDATE if spec.replicas is None else UPDATE

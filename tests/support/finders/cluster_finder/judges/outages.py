@@ -1,0 +1,135 @@
+"""No operation makes a fault worse, and no fault another one.
+
+A step may take a service down for as long as its commands alone do, plus each fault alone, plus
+5 seconds. `_cost_s` has the exceptions.
+"""
+
+import dataclasses
+from collections.abc import Iterator
+
+from tests.support.finders.cluster_finder.history import Fault, History, Spec, StepEnd
+from tests.support.finders.cluster_finder.judges import last_replica
+from tests.support.finders.cluster_finder.judges.expectations import (
+    Finding,
+    has_local_data,
+    is_sound_release,
+    suitable_nodes,
+)
+from tests.support.finders.cluster_finder.recorder import record
+from tests.support.scenarios.images import PULL_S
+from tests.support.scenarios.text_format import FAULTS, REPAIRS, Action, Step
+
+LATE = "progress: an outage lasts longer than its causes together"
+KINDS = (LATE,)
+
+_SLACK_S = 5
+_NOTICE_S = 4  # a stop is ordered up to so long before its outage, and cannot be taken back
+_FAILOVER_S = 17  # until the tasks of a node that fails have been replaced
+_DETECTION_S = 3
+_RESTART_S = 6
+
+
+def findings(history: History) -> Iterator[Finding]:
+    explained = {history.step_at(finding.at_s) for finding in last_replica.findings(history)}
+    for index, end in enumerate(history.ends[:-1]):
+        faults = [fault for fault in history.faults if end.began_s <= fault.began_s < end.at_s]
+        if not faults or index in explained:
+            continue
+        for spec in history.servers(end.began_s):
+            if _is_comparable(history, spec, end):
+                yield from _of_service(history, spec, index, faults)
+
+
+def _is_comparable(history: History, spec: Spec, end: StepEnd) -> bool:
+    """Whether the service has served well, and has no other reason to be down."""
+    serving = history.serving(spec.service, end.began_s)
+    is_done = spec.status in ("", "completed", "rollback_completed")
+    is_independent = not end.needs.get(spec.service)
+    commands = history.commands_within(end.began_s, end.at_s)
+    # A fault changes which of several commands comes first, or whether one reaches a leader.
+    has_clear_result = len(commands) <= 1 and not any(
+        "stack stop" in one.line or "stack rm" in one.line for one in commands
+    )
+    is_well = bool(serving) and is_sound_release(spec.release) and not spec.fits_nowhere
+    is_back = bool(history.serving(spec.service, end.at_s))
+    return is_well and is_done and is_independent and has_clear_result and is_back
+
+
+def _of_service(history: History, spec: Spec, index: int, faults: list[Fault]) -> Iterator[Finding]:
+    end = history.ends[index]
+    outages = _outages(history, spec.service, end)
+    outage_s = sum(until_s - from_s for from_s, until_s in outages)
+    budget_s = _SLACK_S + sum(_cost_s(history, spec, end, fault, outages) for fault in faults)
+    if outage_s > budget_s and history.commands_within(end.began_s, end.at_s):
+        alone = _without_faults(history, index)
+        if not alone.serving(spec.service, alone.ends[index].at_s):
+            return
+        outages = _outages(alone, spec.service, alone.ends[index])
+        budget_s += sum(until_s - from_s for from_s, until_s in outages)
+    if outage_s > budget_s:
+        text = f"{spec.service} is down for {outage_s:.0f} s, and the budget is {budget_s:.0f} s"
+        yield Finding(LATE, end.at_s, text)
+
+
+def _outages(history: History, service: str, end: StepEnd) -> list[tuple[float, float]]:
+    outages = []
+    served_s = end.began_s
+    for from_s, until_s in sorted(one for run in history.runs_of(service) for one in run.served):
+        if served_s < from_s <= end.at_s:
+            outages.append((served_s, from_s))
+        served_s = max(served_s, until_s)
+    return outages
+
+
+def _cost_s(
+    history: History, spec: Spec, end: StepEnd, fault: Fault, outages: list[tuple[float, float]]
+) -> float:
+    """Return the longest outage that `fault` may add."""
+    runs = [run for run in history.runs_of(spec.service) if run.ended_s >= end.began_s]
+    is_big = any("big" in run.release for run in runs)
+    start_s = max(run.boot_s + run.stop_s for run in runs) + PULL_S * is_big
+    if fault.verb == "crash":
+        return _RESTART_S + start_s
+    whole_s = fault.ended_s - fault.began_s + _FAILOVER_S + start_s
+    if _costs_quorum(history, end, fault) or _lacks_other_node(history, spec, end):
+        return whole_s
+    hit = [run for run in runs if run.machine == fault.target and run.runs_at(fault.began_s - 0.1)]
+    if hit and (has_local_data(spec) or spec.has_loss_grace or spec.has_shared_files):
+        return whole_s
+    is_silent = fault.verb in ("freeze", "stop-daemon", "kill-daemon")
+    # Its daemon cannot report that a task has ended, and the leader does not guess.
+    if is_silent and any(run.ended_s <= fault.ended_s for run in hit):
+        return whole_s
+    # It may have hit the successor of a replica that was already told to stop.
+    for from_s, until_s in outages:
+        is_cause = bool(hit) and not is_silent and from_s >= fault.began_s
+        if from_s - _NOTICE_S <= fault.began_s <= until_s and not is_cause:
+            return whole_s
+    is_last = not history.serving(spec.service, fault.began_s + _NOTICE_S)
+    return _FAILOVER_S + start_s if hit and is_last and not is_silent else _DETECTION_S
+
+
+def _costs_quorum(history: History, end: StepEnd, fault: Fault) -> bool:
+    managers = {name for name, node in end.nodes.items() if node.is_manager}
+    managers |= {
+        name for name, node in history.end_before(end.at_s).nodes.items() if node.is_manager
+    }
+    overlapping = history.faults_within(fault.began_s - _FAILOVER_S, fault.ended_s + _FAILOVER_S)
+    away = managers & {other.target for other in overlapping}
+    return fault.target in managers and 2 * len(away) >= len(managers)
+
+
+def _lacks_other_node(history: History, spec: Spec, end: StepEnd) -> bool:
+    """Whether each node that suits the service has a fault, or is named by a command."""
+    before = history.end_before(end.at_s)
+    nodes = suitable_nodes(spec, before) & suitable_nodes(spec, end)
+    nodes -= {fault.target for fault in history.faults_within(end.began_s, end.at_s)}
+    commands = history.commands_within(end.began_s, end.at_s)
+    return not nodes.difference(*(command.request.arguments for command in commands))
+
+
+def _without_faults(history: History, index: int) -> History:
+    *steps, step = history.scenario.steps[: index + 1]
+    kept = [action for action in step.actions if action.verb not in (*FAULTS, *REPAIRS, "crash")]
+    alone = Step([Action("wait 60s"), *kept])
+    return record(dataclasses.replace(history.scenario, steps=[*steps, alone]), to_rest=False)

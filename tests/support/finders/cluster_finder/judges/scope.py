@@ -1,0 +1,112 @@
+"""A command changes only what it names, and cancels no other work."""
+
+import itertools
+from collections.abc import Iterator
+
+from tests.support.finders.cluster_finder.history import Command, History, StepEnd, listed
+from tests.support.finders.cluster_finder.judges.expectations import (
+    Finding,
+    has_served,
+    has_worked,
+    is_disturbed,
+    is_sound,
+    is_sound_release,
+    is_stopped,
+    possible_replicas,
+)
+
+REPLACED = "scope: a service that no command names is changed"
+CANCELLED = "scope: a command cancels the work on a service that it does not name"
+ENV_SET = "scope: `env set` changes more than its variable"
+KINDS = (REPLACED, CANCELLED, ENV_SET)
+_DETACHED_S = 20  # so long the work of a detached command surely goes on
+_ROLLBACK_S = 60  # after so long, a release has started or failed
+
+
+def findings(history: History) -> Iterator[Finding]:
+    for before, end in itertools.pairwise(history.ends):
+        commands = [one for one in history.commands if end.began_s <= one.began_s < end.at_s]
+        is_calm = _is_at_rest(history, before) and not is_disturbed(history, end.began_s, end.at_s)
+        if commands and is_calm:
+            yield from _of_left_out(history, commands, end)
+            yield from _of_env_set(commands, before, end)
+    for command in history.commands:
+        yield from _of_cancelled(history, command)
+
+
+def _is_at_rest(history: History, end: StepEnd) -> bool:
+    """Whether no earlier work goes on."""
+    specs = list(history.servers(end.at_s))
+    is_updating = any(spec.status in ("updating", "rollback_started") for spec in specs)
+    return not is_updating and all(node.is_active for node in end.nodes.values())
+
+
+def _of_left_out(history: History, commands: list[Command], end: StepEnd) -> Iterator[Finding]:
+    if any(command.request.command.startswith(("secret", "config")) for command in commands):
+        return
+    for spec in history.servers(end.began_s):
+        # A sidecar has to follow its owner.
+        names = {spec.service, *(end.needs.get(spec.service, ()) if spec.is_sidecar else ())}
+        if any(command.request.names(name) for command in commands for name in names):
+            continue
+        runs = history.runs_of(spec.service)
+        stopped = [run for run in runs if run.is_sound and end.began_s <= run.signal_s <= end.at_s]
+        after = history.spec(spec.service, end.at_s)
+        if stopped or after is None or after.release != spec.release:
+            release = after.release if after else "nothing"
+            text = f"{listed(commands)}: {spec.service} gets {release}, and {listed(stopped)} stops"
+            yield Finding(REPLACED, end.at_s, text)
+
+
+def _of_env_set(commands: list[Command], before: StepEnd, end: StepEnd) -> Iterator[Finding]:
+    [command, *others] = commands
+    if others or command.request.command != "stack env set" or not command.has_waited:
+        return
+    if before.outcome.failed or before.outcome.down or any(before.outcome.exit_codes):
+        return  # it carries unfinished work on
+    variable = command.request.arguments[1].partition("=")[0]
+    old, new = (_settings(one, without=variable) for one in (before, end))
+    if {service for service, _ in old} == {service for service, _ in new} and new - old:
+        yield Finding(ENV_SET, end.at_s, f"{command} brings {sorted(new - old)}")
+
+
+def _settings(end: StepEnd, without: str) -> set[tuple[str, str]]:
+    return {
+        (task.service, text)
+        for task in end.outcome.running
+        for text in (task.image, *task.variables, *map(str, task.files.items()))
+        if not text.startswith(f"{without}=")
+        if "/orders" not in text and "dump.rdb" not in text
+    }
+
+
+def _of_cancelled(history: History, command: Command) -> Iterator[Finding]:
+    """Judge a deployment that a command for other services has overlapped."""
+    end = history.ends[history.step_at(command.began_s)]
+    until_s = max(command.ended_s, command.began_s + _DETACHED_S * (not command.has_waited))
+    commands = history.commands_within(command.began_s, until_s)
+    later = [one for one in commands if one.began_s > command.began_s]
+    if not later or command.request.command != "stack deploy" or command.is_restricted:
+        return
+    if is_disturbed(history, command.began_s, end.at_s):
+        return
+    releases = command.request.releases
+    rolls_back = "--rollback-on-failure" in command.request.options
+    others = [one for one in history.commands_within(command.began_s, end.at_s) if one != command]
+    if any(one.request.names(service) for one in others for service in releases):
+        return
+    for service, release in releases.items():
+        spec = history.spec(service, end.at_s)
+        if spec is None or spec.is_job or spec.release != release:
+            continue
+        if is_stopped(history, service, end.at_s) or not possible_replicas(history, spec, end):
+            continue
+        is_over = spec.status == "paused" or end.at_s - command.began_s > _ROLLBACK_S
+        if has_worked(history, service, release, end.at_s) or not is_over:
+            continue
+        if is_sound(spec) and all(map(is_sound_release, releases.values())):
+            text = f"after {later[0]}, {release} of {command} does not start"
+            yield Finding(CANCELLED, end.at_s, text)
+        elif rolls_back and not is_sound(spec) and has_served(history, service, command.began_s):
+            text = f"after {later[0]}, {release} of {command} is not rolled back"
+            yield Finding(CANCELLED, end.at_s, text)
