@@ -102,7 +102,7 @@ def _report(trials: Sequence[Trial], search: Search) -> Iterator[str]:
         yield "\n" + _describe(trial.mutant, _verdict(trial))
     yield f"\nCaught {len(trials) - len(missed)} of {len(trials)} mutants."
     if missed and (count := len(search.unfinished_files)):
-        yield f"Test files that have not run to their end: {count}. See --minutes and --tests."
+        yield f"Test files that have not run to their end, and may catch more: {count}."
 
 
 def _run(root: Path, options: argparse.Namespace) -> int:

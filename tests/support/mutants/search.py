@@ -65,7 +65,11 @@ class Search:
             batch, files = files[:size], files[size:]
             size *= _GROWTH
             self._say(f"Mutants left: {len(left)}. Test files in this round: {len(batch)}.")
-            passed = self._probe(pool, batch, deadline)
+            now = time.monotonic()
+            probe_deadline = now + _PROBE_SHARE * (deadline - now)
+            passed = self._probe(pool, batch, probe_deadline)
+            if time.monotonic() >= probe_deadline:
+                files = []  # the rest of the time is better spent on what has been found
             reached = [one for one in left if any(one.number in case.reached for case in passed)]
             share = _MUTANT_SHARE if files else _LAST_MUTANT_SHARE
             turns = max(1, len(reached) / self._jobs)
@@ -78,8 +82,7 @@ class Search:
 
     def _probe(self, pool: ThreadPoolExecutor, files: list[str], deadline: float) -> list[Case]:
         """Return the tests of `files` that pass without a mutant."""
-        now = time.monotonic()
-        probe = partial(self._runner.probe, deadline=now + _PROBE_SHARE * (deadline - now))
+        probe = partial(self._runner.probe, deadline=deadline)
         size = min(_FILES_PER_PROCESS, max(1, len(files) // self._jobs))
         parts = [files[start : start + size] for start in range(0, len(files), size)]
         runs = list(pool.map(probe, parts))
