@@ -1,7 +1,6 @@
-"""Plays generated scenarios on two commits, and prints what has become worse.
+"""Plays scenarios of the cluster finder on two commits, and prints what has become worse.
 
     __main__.py      the command
-    generator.py     makes a scenario from a seed
     comparison.py    says what counts as worse
     search.py        compares many seeds, shrinks what it finds, and prints it
     checkout.py      gets the code of a commit, and starts a player on it

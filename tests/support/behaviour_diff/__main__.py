@@ -16,6 +16,7 @@ from tests.support.behaviour_diff.checkout import CannotCompare, extract, start_
 from tests.support.behaviour_diff.play_server import Reply
 from tests.support.behaviour_diff.search import BaseFails, PlayBoth, Search
 from tests.support.finders.arguments import SEEDS_HELP, parse_seeds
+from tests.support.finders.cluster_finder.generator import generate
 from tests.support.paths import ROOT
 from tests.support.scenarios.text_format import Scenario
 
@@ -26,7 +27,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "--base", required=True, metavar="COMMIT", help="the commit to compare with"
     )
     parser.add_argument(
-        "--seeds", type=parse_seeds, default="20", help=f"{SEEDS_HELP} (default: 20)"
+        "--seeds", type=parse_seeds, default="60", help=f"{SEEDS_HELP} (default: 60)"
     )
     parser.add_argument("--no-shrink", action="store_true", help="do not shorten the scenarios")
     options = parser.parse_args(arguments)
@@ -65,7 +66,7 @@ def run(play_both: PlayBoth, seeds: Sequence[int], *, shrink: bool) -> int:
     for number, seed in enumerate(seeds, start=1):
         _show_progress(f"seed {number} of {len(seeds)}, {len(search.findings)} findings")
         try:
-            search.try_seed(seed)
+            search.try_scenario(seed, generate(seed))
         except BaseFails as error:
             print(f"Error: seed {seed}: {error}", file=sys.stderr)
             exit_code = 2
@@ -79,7 +80,7 @@ def run(play_both: PlayBoth, seeds: Sequence[int], *, shrink: bool) -> int:
         print(f"Different, but perhaps not worse: {text}", file=sys.stderr)
     if search.skipped_steps:
         share = f"{search.skipped_steps} of {search.steps} steps"
-        print(f"{share} were not compared, as the clusters differed before them.", file=sys.stderr)
+        print(f"{share} were not compared, as they differ even on new clusters.", file=sys.stderr)
     return 1 if search.findings else exit_code
 
 

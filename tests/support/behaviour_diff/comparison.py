@@ -32,6 +32,7 @@ class Regression:
 class Comparison:
     regressions: list[Regression] = dataclasses.field(default_factory=list)
     compared_steps: int = 0
+    agreed_steps: int = 0  # after so many, both clusters still run the same
     difference: str = ""  # why later steps are not compared
 
 
@@ -56,6 +57,7 @@ def compare(scenario: Scenario, base: Sequence[Outcome], new: Sequence[Outcome])
         if _state(was) != _state(now):
             comparison.difference = f"`{step.actions[-1].text}` {_difference(was, now)}"
             break
+        comparison.agreed_steps += 1
         base_before = was
         new_before = now
     return comparison

@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterable, Iterator
 
 from tests.support.behaviour_diff.checkout import CannotCompare
 from tests.support.behaviour_diff.comparison import Comparison, Kind, Regression, compare
-from tests.support.behaviour_diff.generator import SETUP_STEPS, generate
 from tests.support.behaviour_diff.play_server import Reply
+from tests.support.finders.cluster_finder.generator import count_setup_steps
 from tests.support.finders.shrinking import shrink_steps
 from tests.support.scenarios.outcome import with_results
 from tests.support.scenarios.text_format import Scenario, Step, to_text
@@ -27,17 +27,28 @@ class Search:
         self._play_both = play_both
         self.findings: list[Finding] = []
         self.steps = 0
-        self.skipped_steps = 0  # those after the two clusters have come to differ
+        self.skipped_steps = 0  # those that mean something else in each cluster
         self.differences: list[str] = []  # those that are no findings
 
-    def try_seed(self, seed: int) -> None:
-        """Raises CannotCompare."""
-        scenario, comparison = self._compare(generate(seed))
-        self.findings += _findings(seed, scenario, comparison)
-        self.steps += len(scenario.steps)
-        self.skipped_steps += len(scenario.steps) - comparison.compared_steps
-        if comparison.difference and not comparison.regressions:
-            self.differences.append(f"seed {seed}: {comparison.difference}")
+    def try_scenario(self, seed: int, scenario: Scenario) -> None:
+        """After a difference, the rest begins again on two new clusters. Raises CannotCompare."""
+        setup = scenario.steps[: count_setup_steps(scenario)]
+        rest = scenario.steps[len(setup) :]
+        self.steps += len(rest)
+        while rest:
+            recorded, comparison = self._compare(dataclasses.replace(scenario, steps=setup + rest))
+            self.findings += _findings(seed, recorded, comparison)
+            if comparison.difference and not comparison.regressions:
+                self.differences.append(f"seed {seed}: {comparison.difference}")
+            done = comparison.compared_steps - len(setup)
+            if comparison.agreed_steps < len(setup):
+                self.skipped_steps += len(rest)
+                return
+            if done == 0:  # the first step hits other tasks even on new clusters
+                self.skipped_steps += 1
+                done = 1
+            setup = setup + [step for step in rest[:done] if _is_needed_later(step)]
+            rest = rest[done:]
 
     def shrink(self) -> None:
         """Shrink the shortest finding of each kind. All of them would take too long."""
@@ -69,9 +80,8 @@ class Search:
             raise BaseFails(f"the base cannot play this:\n\n{to_text(scenario)}\n{base.error}")
         recorded = with_results(scenario, base.outcomes)
         if new.error:
-            return recorded, Comparison(
-                [Regression(len(scenario.steps) - 1, Kind.CRASH, new.error)]
-            )
+            crash = Regression(len(scenario.steps) - 1, Kind.CRASH, new.error)
+            return recorded, Comparison([crash])
         return recorded, compare(scenario, base.outcomes, new.outcomes)
 
     def _shrunk(self, finding: Finding) -> Finding:
@@ -89,12 +99,18 @@ class Search:
                     return True
             return False
 
-        shrink_steps(finding.scenario.steps, is_still_worse, keep_first=SETUP_STEPS)
+        setup_steps = count_setup_steps(finding.scenario)
+        shrink_steps(finding.scenario.steps, is_still_worse, keep_first=setup_steps)
         return smallest
 
 
 class BaseFails(CannotCompare):
     """The base cannot play one scenario."""
+
+
+def _is_needed_later(step: Step) -> bool:
+    """Later steps name the machines that have joined, and can lose the files that were written."""
+    return all(action.verb in ("join", "write") for action in step.actions)
 
 
 def _findings(seed: int, scenario: Scenario, comparison: Comparison) -> Iterable[Finding]:

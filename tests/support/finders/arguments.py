@@ -5,7 +5,7 @@ from pathlib import Path
 
 from lab import release
 
-FIRST_SIDECAR_SEED = 100_000  # from here on, the cases of the simulated finders have sidecars
+FIRST_SIDECAR_SEED = 100_000  # from here on, the cases of the volume finder have sidecars
 SEEDS_HELP = "a number of seeds, FIRST-LAST, or 3,7,20-29"
 
 

@@ -8,7 +8,6 @@ import pytest
 from tests.support.behaviour_diff.__main__ import main, run
 from tests.support.behaviour_diff.checkout import CannotCompare, extract, start_player
 from tests.support.behaviour_diff.comparison import Kind, compare
-from tests.support.behaviour_diff.generator import SETUP_STEPS, generate
 from tests.support.behaviour_diff.play_server import Reply
 from tests.support.scenarios.outcome import Outcome, Task
 from tests.support.scenarios.text_format import parse
@@ -66,26 +65,51 @@ def test_a_fault_that_hits_other_tasks_is_not_compared():
     assert (comparison.regressions, comparison.compared_steps) == ([], 1)
 
 
-def reply(scenario, refused=""):
-    codes = [int(step.actions[0].text == refused) for step in scenario.steps]
+ROLLBACK = "shoal stack rollback shop"
+STORY = parse(f"machines m1\nshoal stack deploy shop\nshoal ps\n{ROLLBACK}\nshoal stack stop shop")
+
+
+@pytest.fixture(autouse=True)
+def _each_seed_has_the_story(monkeypatch):
+    monkeypatch.setattr("tests.support.behaviour_diff.__main__.generate", lambda seed: STORY)
+
+
+def reply(scenario, *refused):
+    codes = [int(step.actions[0].text in refused) for step in scenario.steps]
     return Reply([outcome(exit_code=code) for code in codes])
 
 
 def test_a_finding_is_shrunk_to_a_scenario_with_the_results_of_the_base(capsys):
-    refused = "shoal stack rollback shop"
-    assert (
-        run(lambda scenario: (reply(scenario), reply(scenario, refused)), [814], shrink=True) == 1
-    )
+    assert run(lambda given: (reply(given), reply(given, ROLLBACK)), [7], shrink=True) == 1
     summary, _, text = capsys.readouterr().out.partition("\n\n")
-    assert summary == f"A new refusal:\n  seed 814, `{refused}`: exit code 1, was 0"
-    [step] = parse(text).steps[SETUP_STEPS:]
-    assert (step.actions[0].text, step.body[0]) == (refused, "exit      0")
+    assert summary == f"A new refusal:\n  seed 7, `{ROLLBACK}`: exit code 1, was 0"
+    [_, step] = parse(text).steps
+    assert (step.actions[0].text, step.body[0]) == (ROLLBACK, "exit      0")
 
 
 def test_a_refusal_that_is_gone_is_named_but_no_finding(capsys):
-    refused = "shoal stack rollback shop"
-    assert run(lambda given: (reply(given, refused), reply(given)), [814], shrink=False) == 0
-    assert f"seed 814: `{refused}` exits with [0], was [1]" in capsys.readouterr().err
+    assert run(lambda given: (reply(given, ROLLBACK), reply(given)), [7], shrink=False) == 0
+    assert f"seed 7: `{ROLLBACK}` exits with [0], was [1]" in capsys.readouterr().err
+
+
+def test_the_steps_after_a_difference_are_compared_on_new_clusters(capsys):
+    played = []
+
+    def play_both(given):
+        played.append([step.actions[0].text.removeprefix("shoal ") for step in given.steps])
+        return reply(given, ROLLBACK), reply(given, "shoal stack stop shop")
+
+    assert run(play_both, [7], shrink=False) == 1
+    assert played[1:] == [["stack deploy shop", "stack stop shop"]]
+    output = capsys.readouterr()
+    assert "`shoal stack stop shop`: exit code 1, was 0" in output.out
+    assert "not compared" not in output.err
+
+
+def test_the_steps_after_a_difference_in_the_first_deployment_are_counted(capsys):
+    deploy = "shoal stack deploy shop"
+    assert run(lambda given: (reply(given, deploy), reply(given)), [7], shrink=False) == 0
+    assert "3 of 3 steps were not compared" in capsys.readouterr().err
 
 
 def test_a_crash_on_either_side_is_no_success(capsys):
@@ -126,5 +150,5 @@ def test_a_player_finds_the_libraries_but_not_the_work_tree(tmp_path, capfd):
     write_files(tmp_path, [server], "import msgspec, manager")
     write_files(tmp_path, ["tests/__init__.py"], "")
     with pytest.raises(CannotCompare), start_player(tmp_path) as play:
-        play(generate(0))
+        play(STORY)
     assert "No module named 'manager'" in capfd.readouterr().err

@@ -154,7 +154,7 @@ class History:
     writes: list[Write] = dataclasses.field(default_factory=list)
     overlaps: list[Overlap] = dataclasses.field(default_factory=list)
     ends: list[StepEnd] = dataclasses.field(default_factory=list)  # the last follows the scenario
-    censuses: list[Census] = dataclasses.field(default_factory=list)  # while nobody does anything
+    censuses: list[Census] = dataclasses.field(default_factory=list)
     why: str = ""  # the output of `shoal why` at the end
     missed_wake_ups: dict[str, float] = dataclasses.field(default_factory=dict)
     escapes: list[str] = dataclasses.field(default_factory=list)  # of sidecars

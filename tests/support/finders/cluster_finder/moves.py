@@ -27,6 +27,7 @@ class Move:
     repair: tuple[int, str] | None = None  # an action that follows after so many seconds
     machine: str = ""  # which the fault hits
     closer: "Move | None" = None  # a later move that undoes this one
+    followers: Sequence["Move"] = ()  # steps that come right after this one
 
 
 class Moves:
@@ -43,6 +44,7 @@ class Moves:
         self._numbers = itertools.count(2)
         self._left: list[str] = []
         self._misfits: dict[str, str] = {}  # why the last release of a server fits nowhere
+        self._migration_fails = False
         self._rolls_back = rng.choice([0, 0.5, 0.9])
 
     # Releases
@@ -79,11 +81,12 @@ class Moves:
     def _edit_project(self, keys: list[str]) -> list[str]:
         shapes = self._project.shapes
         servers = [server for server in self._project.servers if server.key in keys]
-        is_migrated = "migration" in shapes and "web" in keys and self._rng.random() < 0.6
-        fails = is_migrated and self._releases and self._rng.random() < 0.55
+        is_migrated = "migration" in shapes and "web" in keys
+        is_migrated = is_migrated and (self._migration_fails or self._rng.random() < 0.7)
+        fails = is_migrated and bool(self._releases) and self._coin()
         edits = []
         for server in self._rng.sample(servers, self._rng.randint(1, len(servers))):
-            image, misfit = self._draw_release(server, is_good=bool(fails))
+            image, misfit = self._draw_release(server, is_good=fails)
             edits.append(_set(server.key, "image", image))
             if misfit or self._misfits.get(server.key):
                 memory = "5120G" if misfit else server.memory
@@ -92,6 +95,7 @@ class Moves:
                 )
             self._misfits[server.key] = misfit and "memory"
         if is_migrated:
+            self._migration_fails = fails
             suffix = "-crashes" if fails else ""
             edits.append(_set("migrate", "image", f"migrate:{next(self._numbers)}{suffix}"))
         others = {
@@ -170,6 +174,24 @@ class Moves:
     def down(self) -> Move:
         return _undone_by(_typed(f"stack down {STACK}"), f"stack up {STACK}")
 
+    def take_detour(self) -> Move:
+        """Go the long way to what nothing, or one deployment, would have brought."""
+        keys = list(self._project.compose_file()["services"])
+        lines = self._rng.choice(
+            [
+                [
+                    f"stack {verb} {target}"
+                    for target in [self._some()]
+                    for verb in ("stop", "start")
+                ],
+                [f"stack {verb} {STACK}" for verb in ("down", "up")],
+                [f"stack deploy {STACK} {key}" for key in self._rng.sample(keys, len(keys))],
+            ]
+        )
+        edits = [] if "stop" in lines[0] else self._edit_project(["web", "api"])
+        moves = [*(Move([edit]) for edit in edits), *map(_typed, lines)]
+        return dataclasses.replace(moves[0], followers=moves[1:])
+
     def maintenance(self) -> Move:
         move = _typed("route maintenance on web.example.com")
         return _undone_by(move, "route maintenance off web.example.com")
@@ -241,7 +263,10 @@ class Moves:
         machines = self._first_machines
         if "m2" not in machines and self._rng.random() < 0.93:
             machines = machines[1:]  # without its only manager, a cluster decides nothing
-        machine = self._rng.choice(machines)
+        # The tasks of a daemon that hangs go on, so it matters most as a bystander.
+        bystanders = [name for name in machines if name != self._project.first_machine]
+        is_bystander = verb == "freeze" and bystanders and self._rng.random() < 0.7
+        machine = self._rng.choice(bystanders) if is_bystander else self._aimed(machines)
         return Move([f"{verb} {machine}"], (lasts_s, f"{REPAIR_OF[verb]} {machine}"), machine)
 
     def _server(self) -> Server:
@@ -255,7 +280,12 @@ class Moves:
         return f"{STACK} {self._server().key}" if self._rng.random() < 0.25 else STACK
 
     def _machine(self) -> str:
-        return self._rng.choice(self._machines)
+        return self._aimed(self._machines)
+
+    def _aimed(self, machines: Sequence[str]) -> str:
+        """Prefer the machine of the first replica, because most others have nothing to lose."""
+        first = self._project.first_machine
+        return first if first in machines and self._coin() else self._rng.choice(machines)
 
     def _word(self) -> str:
         return f"v{next(self._numbers)}"
@@ -267,34 +297,35 @@ class Moves:
 class Kind(NamedTuple):
     draw: Callable[[Moves], Move]
     weight: float  # how often a seed switches it on
-    shapes: tuple[str, ...] = ()  # which it needs
+    shapes: tuple[str, ...] = ()  # which it needs; some exist only for that
 
 
 PROJECT_FILES = ("key", "app.conf", "web.env")
 COMMANDS = (
-    Kind(Moves.release_one, 5, ("stack", "api")),
+    Kind(Moves.release_one, 4, ("stack", "api")),
     Kind(Moves.roll_back, 4),
     Kind(Moves.refresh, 0.4),
     Kind(Moves.scale, 6, ("replicas",)),
-    Kind(Moves.crash, 4),
+    Kind(Moves.crash, 5, ("neighbour",)),
     Kind(Moves.change_service, 1.5),
     Kind(Moves.come_and_go, 0.3),
     Kind(Moves.rotate, 0.5, ("secret",)),
     Kind(Moves.set_variable, 1.5, ("stack", "variables")),
-    Kind(Moves.stop, 5, ("stack",)),
+    Kind(Moves.stop, 7, ("stack",)),
     Kind(Moves.down, 1.2, ("stack",)),
+    Kind(Moves.take_detour, 1, ("stack", "api", "variables", "project-files", "database")),
     Kind(Moves.maintenance, 0.2, ("route",)),
     Kind(Moves.drain, 4),
-    Kind(Moves.move_volumes, 3, ("volume",)),
+    Kind(Moves.move_volumes, 4, ("volume",)),
     Kind(Moves.move_label, 0.6, ("labelled",)),
     Kind(Moves.change_role, 0.3),
     Kind(Moves.join_or_leave, 0.6),
 )
 FAULTS = (
-    Kind(Moves.crash, 1.5),
-    Kind(Moves.reboot, 5, ("slow",)),
+    Kind(Moves.crash, 3, ("neighbour",)),
+    Kind(Moves.reboot, 7, ("slow",)),
     Kind(Moves.lose_node, 3),
-    Kind(Moves.hang, 4),
+    Kind(Moves.hang, 5, ("bystander",)),
     Kind(Moves.hiccup, 1),
 )
 

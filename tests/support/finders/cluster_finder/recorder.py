@@ -48,7 +48,8 @@ from tests.support.scenarios.text_format import (
 from tests.support.simulation.virtual_time import VirtualTimeLoop
 
 _OWN_FILE = "/notes"  # outside of volumes
-_CENSUS_S = 40
+_CENSUS_S = 10
+_REST_S = 40
 _MACHINE_MEMORY = 8 * GB
 
 
@@ -114,14 +115,12 @@ class _Recorder:
     async def come_to_rest(self) -> None:
         """Add a step in which nobody does anything, and count what the cluster keeps."""
         started = len(self._cluster.started)
-        await self.play_step(Step([Action(f"wait {_CENSUS_S}s")]))
+        await self.play_step(Step([Action(f"wait {_REST_S}s")]))
         if not self._cluster.find_leader():
             return
         self.history.why = (await self._cluster.attempt("why")).output
         if len(self._cluster.started) > started:  # or else nothing can pile up
-            for _ in range(3):
-                self.history.censuses.append(Census(self._now(), _count(self._cluster)))
-                await asyncio.sleep(_CENSUS_S)
+            await self._player.play_step(Step([Action(f"wait {_REST_S}s")]))
 
     def finish(self) -> History:
         history = self.history
@@ -151,6 +150,9 @@ class _Recorder:
             self._runs[process].served[-1][1] = now_s
         self._serving = set(serving)
         self._note_specs()
+        censuses = self.history.censuses
+        if not censuses or now_s >= censuses[-1].at_s + _CENSUS_S:
+            censuses.append(Census(now_s, _count(self._cluster)))
 
     def _note_starts(self) -> None:
         for process in self._cluster.started[len(self._runs) :]:
@@ -275,8 +277,10 @@ def _needs(compose_file: str) -> dict[str, set[str]]:
 
 
 def _count(cluster: SimulatedCluster) -> dict[str, int]:
-    view = cluster.view()
-    counts = collections.Counter({f"{kind.name} records": view.count(kind.type) for kind in KINDS})
+    counts = collections.Counter[str]()
+    if cluster.find_leader():
+        view = cluster.view()
+        counts.update({f"{kind.name} records": view.count(kind.type) for kind in KINDS})
     for machine in cluster.machines:
         for kind in ("volumes", "containers"):
             counts[kind] += len(list(machine.config.state_dir.glob(f"{kind}/*/")))

@@ -15,19 +15,20 @@ TIGHT_MEMORY = "5G"  # a machine has room for one such task
 # Each has the chance that a seed switches it on.
 SHAPES = {
     "stack": 0.45,
-    "global": 0.22,
-    "replicas": 0.45,
+    "global": 0.3,
+    "replicas": 0.35,
     "slow": 0.1,
-    "neighbour": 0.5,
+    "busy-manager": 0.5,
+    "neighbour": 0.1,
     "parallel": 0.55,
     "failure-action": 0.35,
     "delay": 0.08,
     "tight": 0.3,
     "grace": 0.15,
-    "workers": 0.25,
+    "workers": 0.3,
     "labelled": 0.03,
-    "volume": 0.15,
-    "image-volume": 0.15,
+    "volume": 0.08,
+    "image-volume": 0.25,
     "shared-files": 0.06,
     "route": 0.15,
     "api": 0.15,
@@ -41,6 +42,7 @@ SHAPES = {
     "project-files": 0.08,
 }
 _ONLY_IN_STACKS = {"front", "sidecar", "migration", "database", "redis", "project-files"}
+_FURTHER_SERVICES = {"api", "job", "sidecar", "database", "redis"}
 
 
 @dataclasses.dataclass(kw_only=True)
@@ -139,6 +141,11 @@ class Project:
     def is_stack(self) -> bool:
         return "stack" in self.shapes
 
+    @property
+    def first_machine(self) -> str:
+        """Where the first replica usually starts."""
+        return "w1" if self.shapes & {"busy-manager", "workers"} else "m1"
+
     def name(self, key: str) -> str:
         """Return the service's name in the cluster."""
         return f"{STACK}_{key}" if self.is_stack else key
@@ -172,6 +179,8 @@ def draw_project(rng: random.Random, needed: Collection[str]) -> Project:
         shapes -= _ONLY_IN_STACKS
     if "replicas" in needed:  # they are to be scaled
         shapes -= {"global", "image-volume"}
+    if rng.random() < 0.4:  # each further service makes it rarer that two moves meet in one
+        shapes -= _FURTHER_SERVICES
     shapes.update(needed)
     if shapes & _ONLY_IN_STACKS:
         shapes.add("stack")

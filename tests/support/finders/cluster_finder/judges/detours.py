@@ -1,56 +1,91 @@
-"""A detour changes nothing: `stop` and `start` end like nothing, `down` and `up` like `up`.
+"""A detour changes nothing. The scenario is played again without it, and has to go on alike.
 
-The scenario is played again without its first detour. Later steps have to end alike, too.
+the detour                       has to end like
+stop and start                   nothing
+down and up                      up
+deploying each service alone     one deployment
 """
 
 import dataclasses
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from tests.support.finders.cluster_finder.history import History, StepEnd
-from tests.support.finders.cluster_finder.judges.expectations import Finding, is_sound
+from tests.support.finders.cluster_finder.judges.expectations import (
+    Finding,
+    is_disturbed,
+    is_sound,
+    is_stopped,
+)
 from tests.support.finders.cluster_finder.recorder import record
 from tests.support.scenarios.text_format import Action, Step
 
 CHANGED = "scope: a detour changes the result"
 KINDS = (CHANGED,)
 _NOTHING = Step([Action("wait 0s")])
+_DEPLOY = "shoal stack deploy shop"
 
 
 def findings(history: History) -> Iterator[Finding]:
     steps = history.scenario.steps
-    for index, (first, second) in enumerate(itertools.pairwise(steps)):
-        if (direct := _direct(history, first, second)) and _is_calm(history, index + 1):
-            shortcut = [*steps[:index], *direct, *steps[index + 2 :]]
-            calm = itertools.takewhile(lambda at: _is_calm(history, at), range(len(steps)))
-            scenario = dataclasses.replace(history.scenario, steps=shortcut[: max(calm) + 1])
-            other = record(scenario, to_rest=False)
-            yield from _differences(history.ends[index + 1 :], other.ends[index + 1 :])
-            return
+    for first in range(1, len(steps)):
+        direct = _direct(history, steps[first:], history.ends[first - 1])
+        indexes = range(first, len(steps))
+        calm = list(itertools.takewhile(lambda index: _is_calm(history, index), indexes))
+        if not direct or len(calm) < len(direct) or not _is_well(history, history.ends[first - 1]):
+            continue
+        after = first + len(direct)
+        # After a detour, the history has other deployments to go back to.
+        later = itertools.takewhile(_is_no_rollback, steps[after : calm[-1] + 1])
+        shortcut = dataclasses.replace(history.scenario, steps=[*steps[:first], *direct, *later])
+        other = record(shortcut, to_rest=False)
+        yield from _differences(history.ends[after - 1 :], other.ends[after - 1 :])
+        return  # each further play would cost as much as another seed
 
 
-def _direct(history: History, first: Step, second: Step) -> list[Step] | None:
-    """Return two steps that have to end like these, if these are a detour."""
-    if len(first.actions) > 1 or len(second.actions) > 1:
-        return None
-    there, back = first.actions[0].text, second.actions[0].text
-    if there.startswith("shoal stack stop shop") and back == there.replace("stop", "start"):
+def _direct(history: History, steps: Sequence[Step], before: StepEnd) -> list[Step]:
+    """If `steps` begin with a detour, return as many steps that have to end like it."""
+    plain = itertools.takewhile(lambda step: len(step.actions) == 1, steps)
+    lines = [step.actions[0].text for step in plain]
+    there, back, *_ = *lines, "", ""
+    if there.startswith("shoal stack stop") and back == there.replace("stop", "start"):
         return [_NOTHING, _NOTHING]
     # Without a volume, a removed stack leaves nothing behind.
-    has_volume = any(spec.has_volume for spec in history.specs)
+    has_volume = any(spec.has_volume for spec in history.servers(before.at_s))
     if (there, back) == ("shoal stack down shop", "shoal stack up shop") and has_volume:
-        return [_NOTHING, second]
-    return None
+        return [_NOTHING, steps[1]]
+    each = {f"{_DEPLOY} {service.removeprefix('shop_')}" for service in before.needs}
+    if each and set(lines[: len(each)]) == each:
+        return [*[_NOTHING] * (len(each) - 1), Step([Action(_DEPLOY)])]
+    return []
+
+
+def _is_no_rollback(step: Step) -> bool:
+    return not any("rollback" in action.text for action in step.actions)
 
 
 def _is_calm(history: History, index: int) -> bool:
-    """Whether all has gone well up to this step, one command at a time, on unchanged nodes."""
-    at_s = history.ends[index].at_s
-    commands = history.commands_within(0, at_s)
-    is_serial = all(one.ended_s <= later.began_s for one, later in itertools.pairwise(commands))
-    is_plain = all(one.has_waited and one.request.command.startswith("stack") for one in commands)
-    is_well = all(is_sound(spec) for spec in history.specs if spec.since_s <= at_s)
-    return is_serial and is_plain and is_well and not history.faults_within(0, at_s)
+    """Whether the step has at most one command, which goes well and meets no fault."""
+    end = history.ends[index]
+    commands = history.commands_within(end.began_s, end.at_s)
+    is_plain = len(commands) < 2 and all(one.has_waited for one in commands)
+    is_good = all(map(is_sound, history.servers(end.at_s)))
+    return is_plain and is_good and not is_disturbed(history, end.began_s, end.at_s)
+
+
+def _is_well(history: History, end: StepEnd) -> bool:
+    """Whether all services run. `up` after `down` also starts one that was scaled to 0."""
+    specs = list(history.servers(end.at_s))
+    has_all = {
+        spec.service for spec in history.specs if spec.since_s <= end.at_s and not spec.is_job
+    }
+    return (
+        {spec.service for spec in specs} == has_all
+        and all(node.is_active for node in end.nodes.values())
+        and all(is_sound(spec) and spec.status in ("", "completed") for spec in specs)
+        and all(history.serving(spec.service, end.at_s) for spec in specs)
+        and not any(is_stopped(history, spec.service, end.at_s) for spec in specs)
+    )
 
 
 def _differences(detoured: list[StepEnd], direct: list[StepEnd]) -> Iterator[Finding]:

@@ -12,7 +12,7 @@ from tests.support.finders.cluster_finder.judges import last_replica
 from tests.support.finders.cluster_finder.judges.expectations import (
     Finding,
     has_local_data,
-    is_sound_release,
+    is_sound,
     suitable_nodes,
 )
 from tests.support.finders.cluster_finder.recorder import record
@@ -44,13 +44,14 @@ def _is_comparable(history: History, spec: Spec, end: StepEnd) -> bool:
     """Whether the service has served well, and has no other reason to be down."""
     serving = history.serving(spec.service, end.began_s)
     is_done = spec.status in ("", "completed", "rollback_completed")
-    is_independent = not end.needs.get(spec.service)
+    needed = (history.spec(name, end.began_s) for name in end.needs.get(spec.service, ()))
+    is_independent = all(other and other.is_job and is_sound(other) for other in needed)
     commands = history.commands_within(end.began_s, end.at_s)
     # A fault changes which of several commands comes first, or whether one reaches a leader.
     has_clear_result = len(commands) <= 1 and not any(
         "stack stop" in one.line or "stack rm" in one.line for one in commands
     )
-    is_well = bool(serving) and is_sound_release(spec.release) and not spec.fits_nowhere
+    is_well = bool(serving) and is_sound(spec)
     is_back = bool(history.serving(spec.service, end.at_s))
     return is_well and is_done and is_independent and has_clear_result and is_back
 

@@ -1,14 +1,9 @@
-"""No operation makes a fault worse. `make outage-finder CASE='…'` shows the course of a case."""
+"""No operation makes a fault worse, also if it comes at the worst moment."""
 
 import pytest
 
-from common.reason_codes import NO_CAUSE
-from manager.orchestrator import node_waits, orchestrator, reconcile_state
-from tests.support.finders.arguments import FIRST_SIDECAR_SEED
-from tests.support.finders.outage_finder.case import draw_case, parse_case
-from tests.support.finders.outage_finder.judge import findings
-from tests.support.finders.outage_finder.play import play
-from worker.agent.task_manager import TaskManager
+from tests.support.timed_faults.case import parse_case
+from tests.support.timed_faults.play import play
 
 TWO_ELECTIONS = "single none m1 loss:m1@0 blip:m2@2"
 OTHER_NODE_HANGS = "stop-first update m3 stall:m2@-5"
@@ -36,7 +31,7 @@ NO_SPARE_NODE = "one-per-node update m1 cut:m3@-15"
 )
 def test_the_outage_is_short_and_the_operation_ends(line, outage_s):
     outcome = play(parse_case(line))
-    assert outcome.outage_s <= outage_s
+    assert outcome.outage_s <= outage_s, outcome.timeline
     assert outcome.has_settled
     assert not outcome.ends_in_outage
     assert not outcome.missed_wake_ups
@@ -55,40 +50,3 @@ def test_a_change_of_leader_brings_no_second_writer(line):
     outcome = play(parse_case(line))
     assert not outcome.two_writers_s
     assert outcome.has_settled
-
-
-@pytest.mark.long_matrix
-@pytest.mark.parametrize(
-    ("line", "module", "name", "bug", "kind"),
-    [
-        (OTHER_NODE_HANGS, node_waits.StopGuard, "obstacle", NO_CAUSE, "late"),
-        (REBOOT, reconcile_state, "is_stopping", False, "two writers"),
-        (NO_SPARE_NODE, orchestrator, "_lets_old_stop", False, "missed wake-up"),
-    ],
-)
-def test_the_finder_notices_a_planted_bug(line, module, name, bug, kind, monkeypatch, request):
-    play.cache_clear()
-    request.addfinalizer(play.cache_clear)
-    monkeypatch.setattr(module, name, lambda *_, **__: bug)
-    assert any(text.startswith(kind) for text in findings(parse_case(line)))
-
-
-@pytest.mark.release_check
-@pytest.mark.parametrize("seed", range(FIRST_SIDECAR_SEED, FIRST_SIDECAR_SEED + 4))
-def test_a_sidecar_keeps_the_rules(seed):
-    assert not list(findings(draw_case(seed)))
-
-
-@pytest.mark.release_check
-def test_the_finder_notices_an_owner_that_stops_before_its_sidecar(monkeypatch, request):
-    play.cache_clear()
-    request.addfinalizer(play.cache_clear)
-    monkeypatch.setattr(TaskManager, "may_have_process", False)
-    assert any(
-        text.startswith("escape") for text in findings(parse_case("sidecar update-owner m1"))
-    )
-
-
-def test_a_case_is_read_back_from_its_line():
-    for case in map(draw_case, range(200)):
-        assert parse_case(str(case)) == case

@@ -2,21 +2,17 @@
 
 import asyncio
 import dataclasses
-import functools
 
-from common.model.cluster import Cluster
-from common.model.extension_labels import NETWORK_OF, STACK
 from common.model.node import Node
 from common.model.service import Service
-from common.model.task import Task, TaskState
+from common.model.task import Task
 from tests.support.cluster import visitors
 from tests.support.cluster.cluster import SimulatedCluster, simulated_cluster
 from tests.support.cluster.registry import Program
 from tests.support.cluster.shim import Process
-from tests.support.cluster.sidecars import escapes
-from tests.support.finders.outage_finder.case import FAULTS, OPERATIONS, SHAPES, Case, Fault
 from tests.support.finders.cluster_finder.wake_ups import watch_for_missed_wake_ups
 from tests.support.simulation.virtual_time import VirtualTimeLoop
+from tests.support.timed_faults.case import FAULTS, OPERATIONS, SHAPES, Case, Fault
 
 _SAMPLE_S = 0.25
 
@@ -27,18 +23,12 @@ class Outcome:
 
     outage_s: float = 0  # without a serving replica
     two_writers_s: float = 0
-    no_quorum_s: float = 0
-    # By machine: the first moment at which it had all of several replicas
-    sole_hosts: dict[str, float] = dataclasses.field(default_factory=dict)
-    stop_orders: dict[str, float] = dataclasses.field(default_factory=dict)  # by task id
     missed_wake_ups: dict[str, float] = dataclasses.field(default_factory=dict)
-    escapes: list[str] = dataclasses.field(default_factory=list)  # of a sidecar
     has_settled: bool = False
     ends_in_outage: bool = False
     timeline: list[tuple[float, str]] = dataclasses.field(default_factory=list)
 
 
-@functools.lru_cache(maxsize=2048)  # many cases have the same parts
 def play(case: Case) -> Outcome:
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         return runner.run(_play(case))
@@ -59,8 +49,6 @@ async def _play(case: Case) -> Outcome:
             quiet_s = SHAPES[case.shape].boot_s + SHAPES[case.shape].stop_s + 5
             outcome.has_settled = await cluster.settle(quiet_s, deadline_s=150)
             outcome.ends_in_outage = not _serving(cluster)
-            if SHAPES[case.shape].owner is not None:
-                outcome.escapes += escapes(cluster, "web", "s_vpn")
             for watcher in watchers:
                 watcher.cancel()
     return outcome
@@ -74,15 +62,7 @@ async def _prepare(cluster: SimulatedCluster, case: Case) -> None:
     options = shape.options.format(shared=cluster.shared)
     if shape.loss_grace_s:
         options += f" --loss-grace {shape.loss_grace_s}s"
-    network = "--publish 8080:80"
-    if shape.owner is not None:
-        stack = f"--label {STACK}=s"
-        cluster.registry.push("vpn:1", Program(ports=()))
-        await cluster.shoal(f"service create -d --name s_vpn {stack} {network} {shape.owner} vpn:1")
-        network = f"{stack} --label {NETWORK_OF}=vpn"
-    await cluster.shoal(f"service create --name web {network} {options} web:1")
-    if case.operation == "rollback":
-        await cluster.shoal("service update --env-add A=0 web")
+    await cluster.shoal(f"service create --name web --publish 8080:80 {options} web:1")
     wanted = cluster[case.leader]
     if wanted is not cluster.leader:
         await cluster.manager.raft.transfer_leadership(wanted.manager.raft.member_id)
@@ -91,20 +71,11 @@ async def _prepare(cluster: SimulatedCluster, case: Case) -> None:
 
 async def _operate(cluster: SimulatedCluster, case: Case, after_s: float) -> None:
     """Type the command. Like a person, repeat it if no leader has taken it."""
-    operation = case.operation
     await asyncio.sleep(after_s)
-    if operation == "join":
-        await cluster.add_machine("w1")
+    line = OPERATIONS[case.operation]
     for _ in range(5):
         await cluster.until(lambda: _has_quorum(cluster) and cluster.find_leader())
-        if not (line := OPERATIONS[operation]):
-            return
-        if operation == "join":
-            token = cluster.view().find(Cluster)[0].root_ca.join_token_worker
-            line += f" --token {token} {cluster.leader.address}"
-        result = await cluster.attempt(line, on="w1" if operation == "join" else "")
-        is_refused_rightly = operation == "move" and SHAPES[case.shape].is_pinned
-        if result.exit_code == 0 or is_refused_rightly:
+        if not line or (result := await cluster.attempt(line)).exit_code == 0:
             return
         await asyncio.sleep(2)
     raise AssertionError(f"shoal {line}: {result.output}")
@@ -135,13 +106,6 @@ async def _measure(cluster: SimulatedCluster, outcome: Outcome, now_s: float) ->
             outcome.outage_s += _SAMPLE_S
         if len(set(slots)) < len(slots):
             outcome.two_writers_s += _SAMPLE_S
-        if len(set(slots)) > 1 and len(hosts := {one.machine.name for one in running}) == 1:
-            outcome.sole_hosts.setdefault(hosts.pop(), now_s)
-        if not _has_quorum(cluster):
-            outcome.no_quorum_s += _SAMPLE_S
-        for task in cluster.view().all(Task):
-            if task.status.state is TaskState.RUNNING and not task.desired_state.to_run:
-                outcome.stop_orders.setdefault(task.id, now_s)
         state = f"{len(serving)} of {len(slots)} serve; {_describe_store(cluster)}"
         if not outcome.timeline or outcome.timeline[-1][1] != state:
             outcome.timeline.append((now_s, state))
