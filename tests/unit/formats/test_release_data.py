@@ -3,13 +3,8 @@
 `tests/support/formats/release_data.py` created the data.
 """
 
-import contextlib
-import functools
-import io
-import lzma
 import os
 import shutil
-import tarfile
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -54,20 +49,18 @@ from manager.deployments import contents
 from manager.force_new_cluster import load_stored_state
 from manager.inspection.inspect_stack import inspect_stack
 from manager.queries.stacks import stack_names
-from manager.raft.keyring import Keyring, KeyWrapper, key_wrapper_for
+from manager.raft.keyring import Keyring, key_wrapper_for
 from manager.raft.message import Member
 from manager.raft.storage import FileStorage
 from manager.specs import extensions, revisions
 from manager.state_backups.restore import create_log_from_backup, read_backup
-from manager.store.store import View
 from manager.store.tables import KINDS
 from manager.volume_rules.records import get as volume_record
 from node.membership.credentials.identity import IdentityFiles
 from tests.support import build
-from tests.support.fakes.fake_shim import Kept, fake_engine
 from tests.support.fakes.fake_storage import FakeStorage
 from tests.support.fakes.memory_proposer import START
-from tests.support.paths import DATA
+from tests.unit.formats.release_files import RELEASES, opened_engine, stored_objects, unpack
 from worker.agent.inherited_files import reported_volumes
 from worker.agent.task_db import TaskDatabase
 from worker.builder import image_owner
@@ -88,14 +81,10 @@ from worker.network.local.network_store import LocalNetworkStore
 from worker.network.overlay.overlay import OverlayRecord
 from worker.network.sandbox.sandbox import SandboxRecord
 from worker.network.state_files import JsonFileStore
-from worker.runtime import state_file
 from worker.volumes.cluster_volumes import unmount_all
 from worker.volumes.project_files import project_file_sync
 
 pytestmark = pytest.mark.real_time  # files are read in threads
-
-RELEASES = sorted(DATA.glob("release-*"))
-ATTRIBUTE = "SCHILY.xattr."  # begins the headers of extended attributes in an archive
 
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.name)
@@ -108,23 +97,6 @@ def release(request: pytest.FixtureRequest) -> Path:
 def has_route(release: Path) -> bool:
     """Whether the stack has a route and a volume. Then the cluster also runs a proxy."""
     return release in RELEASES[2:]
-
-
-@functools.lru_cache(maxsize=2 * len(RELEASES))
-def decompressed(archive: Path) -> bytes:
-    return lzma.decompress(archive.read_bytes())
-
-
-def unpack(archive: Path, directory: Path) -> None:
-    with tarfile.open(fileobj=io.BytesIO(decompressed(archive))) as tar:
-        # Debian 12's Python 3.11.2 has no filters, and newer ones warn without one.
-        tar.extraction_filter = getattr(tarfile, "tar_filter", None)
-        tar.extractall(directory)
-        for member in tar:
-            for key, value in member.pax_headers.items():
-                if key.startswith(ATTRIBUTE):
-                    data = value.encode(errors="surrogateescape")
-                    os.setxattr(directory / member.name, key.removeprefix(ATTRIBUTE), data)
 
 
 def files(directory: Path) -> set[str]:
@@ -141,14 +113,6 @@ def state(release: Path, tmp_path: Path) -> Iterator[Path]:
     after = files(directory)
     assert before - after == set()
     assert [path for path in after if state_files.DAMAGED in path] == []
-
-
-async def stored_objects(state: Path, guard: KeyWrapper | None = None) -> View:
-    files = IdentityFiles(state)
-    found = files.load(guard)
-    assert found is not None
-    disk = FileStorage(files.raft_directory, found[0].raft_id, keyring=files.keyring)
-    return await load_stored_state(disk, SystemClock())
 
 
 async def test_the_store_of_a_manager_can_be_read(state: Path, has_route: bool) -> None:
@@ -324,26 +288,6 @@ async def test_images_and_the_build_cache_can_be_read(state: Path, has_route: bo
         assert ["COLOR=blue" in step.config.env for step in steps] == [True] * 3
     finally:
         await images.close()
-
-
-@contextlib.asynccontextmanager
-async def opened_engine(state: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Engine]:
-    """Start the engine as after an upgrade of the daemon while containers run."""
-    kept = Kept()
-    for directory in (state / "containers").iterdir():
-        if (known := state_file.load(str(directory))) is not None:
-            kept.running[directory.name] = {
-                "container": directory.name,
-                "running": True,
-                "pid": known.pid,
-                "started_ns": known.started_ns,
-            }
-    engine = fake_engine(state.parent, kept, monkeypatch)
-    await engine.open()
-    try:
-        yield engine
-    finally:
-        await engine.close()
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from common.model.task import Task, TaskState
 from manager.deployments import contents
 from manager.inspection.inspect_stack import inspect_stack
 from manager.store.store import View
-from tests.unit.formats.test_release_data import RELEASES, opened_engine, stored_objects, unpack
+from tests.unit.formats.release_files import RELEASES, opened_engine, stored_objects, unpack
 from worker.volumes.image_files.image_file_sync import ImageFiles
 
 pytestmark = pytest.mark.real_time  # files are read in threads
