@@ -84,6 +84,7 @@ IMAGES = {
     "web:answers-500": _web(http_status=500),
     "wiki:1": _wiki(1),
     "wiki:2": _wiki(2),
+    "agent:1": Image(Program(stop_s=1)),
     "migrate:1": _migration(),
     "migrate:2": _migration(),
     "migrate:fails": _migration(exit_code=1),

@@ -40,8 +40,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--processes", type=int)
     parser.add_argument("--directory", type=Path, default=Path("build/cluster-finder"))
     options = parser.parse_args(arguments)
-    logging.root.addHandler(logging.NullHandler())
-    gc.freeze()  # or the collector reads all modules again and again
     if not options.files:
         return _search(options)
     try:
@@ -122,4 +120,6 @@ def _save(found: _Found, directory: Path) -> Path:
 
 
 if __name__ == "__main__":
+    logging.root.addHandler(logging.NullHandler())
+    gc.freeze()  # or the collector reads all modules again and again
     sys.exit(main())

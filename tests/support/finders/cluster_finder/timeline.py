@@ -21,9 +21,9 @@ def _events(history: History) -> Iterator[tuple[float, str]]:
         if fault.verb != "crash":
             yield fault.ended_s, f"{fault.target} is back"
     for spec in history.specs:
-        replicas = "global" if spec.replicas is None else f"{spec.replicas} x"
+        replicas = "" if spec.replicas is None else f"{spec.replicas} x "
         status = f"; {spec.status}: {spec.message}" if spec.status else ""
-        yield spec.since_s, f"  {spec.service} wants {replicas} {spec.release}{status}"
+        yield spec.since_s, f"  {spec.service} wants {replicas}{spec.release}{status}"
     for run in history.runs:
         yield run.started_s, f"    {run} starts"
         yield run.ended_s, f"    {run} {'ends' if run.signal_s == NEVER else 'is stopped'}"

@@ -35,6 +35,8 @@ def _may_overlap(history: History, overlap: Overlap) -> bool:
         return True
     # A node runs its tasks unheard for longer than their loss grace, which a drain overrules.
     faults = history.faults_within(old.started_s - 30, at_s)
+    # One that shuts down is heard, unless the quorum may depend on it.
+    faults = [one for one in faults if one.verb != "shut-down" or one.target.startswith("m")]
     is_unheard = old.machine != new.machine and any(one.target == old.machine for one in faults)
     commands = history.commands_within(history.end_before(at_s).at_s, at_s)
     is_overruled = any(command.request.is_about_nodes for command in commands)
@@ -63,8 +65,10 @@ def _of_write(history: History, write: Write, end: StepEnd) -> Iterator[Finding]
     # An anonymous volume stays behind on its node, and after a removal.
     is_left = any(run.machine != write.run.machine for run in runs)
     is_left |= any(command.request.command == "stack rm" for command in commands)
-    if (is_left and not is_mounted) or specs[-1].replicas is None or specs[-1].is_one_per_node:
+    if is_left and not is_mounted:
         return
+    if not is_single and not specs[-1].has_shared_files:
+        return  # each node has its own volume of that name
     for task in end.outcome.running:
         if task.service == service and task.files.get(write.path) != write.text:
             yield Finding(MISSING, end.at_s, f"{task.name} on {task.machine} lacks {write.path}")

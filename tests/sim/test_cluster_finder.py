@@ -1,0 +1,121 @@
+"""The cluster finder is silent about what works, and each judge notices a planted bug."""
+
+import pytest
+
+from manager.deployments import pinned_versions
+from manager.orchestrator import orchestrator, reconcile_state
+from tests.support.finders.cluster_finder import kept
+from tests.support.finders.cluster_finder.__main__ import main
+from tests.support.finders.cluster_finder.generator import generate
+from tests.support.finders.cluster_finder.judges import data, detours, judge, progress, scope
+from tests.support.finders.cluster_finder.recorder import record
+from tests.support.scenarios.text_format import parse
+from worker.agent.task_manager import TaskManager
+
+STACK = """machines m1
+file compose.yaml
+    services:
+      web: {image: web:1, environment: {KEY: $KEY}, secrets: [key], volumes: ["uploads:/data"]}
+      api: {image: api:1, environment: {KEY: $KEY}, secrets: [key]}
+      vpn: {image: vpn:1}
+      agent: {image: agent:1, network_mode: "service:vpn"}
+    secrets: {key: {file: ./key}}
+    volumes: {uploads: {}}
+put .env: KEY=first
+put key: first
+watch shop_api /run/secrets/key
+shoal stack deploy shop
+"""
+REBOOT = """machines m1 w1 w2
+shoal service create --name web --update-order stop-first --constraint node.role==worker --label shoal.volumes=anywhere --mount type=bind,src=/mnt/shared,dst=/data web:slow
+shut-down w1
++20s start w1
+"""  # noqa: E501
+NO_SPARE_NODE = """machines m1 w1 w2
+shoal service create --name web --replicas 2 --replicas-max-per-node 1 --update-order start-first web:1
+cut-off w2
++15s shoal service update --detach --image web:2 web
++40s reconnect w2
+"""  # noqa: E501
+
+
+def forget_pinned_secrets(patch):
+    patch.setattr(pinned_versions, "pin_old_versions", lambda view, copy: copy)
+
+
+def start_beside_a_stopping_task(patch):
+    patch.setattr(reconcile_state, "is_stopping", lambda *_: False)
+
+
+def overlook_a_lack_of_room(patch):
+    patch.setattr(orchestrator, "_lets_old_stop", lambda *_, **__: False)
+
+
+def stop_owners_first(patch):
+    patch.setattr(TaskManager, "may_have_process", False)
+
+
+def forget_removed_stacks(patch):
+    patch.setattr("manager.deployments.removed_stacks._has_volumes", lambda *_: False)
+
+
+PLANTED = [
+    (
+        STACK + "put key: second\nshoal stack deploy shop web\nshoal stack env set shop KEY=v2",
+        forget_pinned_secrets,
+        {scope.ENV_SET},
+    ),
+    (
+        STACK + "shoal stack env set shop KEY=v2\nshoal stack down shop\nshoal stack up shop",
+        forget_removed_stacks,
+        {data.LOST_KEY, detours.CHANGED},
+    ),
+    (STACK + "shoal service update --env-add A=1 shop_vpn", stop_owners_first, {data.ESCAPE}),
+    (REBOOT, start_beside_a_stopping_task, {data.TWO_WRITERS}),
+    (NO_SPARE_NODE, overlook_a_lack_of_room, {progress.WAKE_UP}),
+]
+
+
+def kinds_in(scenario):
+    return {finding.kind for finding in judge(scenario).findings}
+
+
+@pytest.mark.parametrize(
+    ("text", "plant", "kinds"), PLANTED, ids=[plant.__name__ for _, plant, _ in PLANTED]
+)
+def test_a_judge_notices_a_planted_bug(text, plant, kinds, monkeypatch):
+    assert kinds_in(parse(text)) == set()
+    plant(monkeypatch)
+    assert kinds_in(parse(text)) >= kinds
+
+
+@pytest.mark.parametrize("seed", range(32))
+def test_a_seed_shows_only_known_faults(seed):
+    assert kinds_in(generate(seed)) <= kept.known_kinds()
+
+
+def test_commands_overlap_and_each_has_its_own_output():
+    step = "shoal service create --name slow web:slow\n+1s shoal service create --name quick web:1"
+    history = record(parse(f"machines m1\n{step}\n+2s for 1s: shoal service scale slow=2"))
+    slow, quick, interrupted = history.commands
+    assert slow.began_s < quick.began_s < quick.ended_s < slow.ended_s
+    assert [command.exit_code for command in history.commands] == [0, 0, 130]
+    assert interrupted.ended_s == pytest.approx(interrupted.began_s + 1)
+    assert "2 of 2 tasks" in slow.output
+    assert "of 2" not in quick.output
+
+
+def test_a_big_release_is_pulled_for_twenty_seconds():
+    history = record(parse("machines m1\nshoal service create --name web web:4-big"))
+    assert history.runs[0].started_s - history.commands[0].began_s >= 20
+
+
+def test_a_file_is_played_with_its_timeline_and_its_verdict(tmp_path, monkeypatch, capsys):
+    path = tmp_path / "reboot.txt"
+    path.write_text(REBOOT)
+    assert main([str(path)]) == 0
+    assert "web.1 (web:slow) on w1 is stopped" in capsys.readouterr().out
+    start_beside_a_stopping_task(monkeypatch)
+    assert main([str(path)]) == 1
+    assert f"BROKEN {data.TWO_WRITERS}" in capsys.readouterr().out
+    assert main([str(tmp_path / "missing.txt")]) == 2
