@@ -4,11 +4,21 @@ import pytest
 
 from manager.deployments import pinned_versions
 from manager.orchestrator import orchestrator, reconcile_state
+from tests.support.cluster.command import Result
 from tests.support.finders.cluster_finder import kept
 from tests.support.finders.cluster_finder.__main__ import main
 from tests.support.finders.cluster_finder.generator import generate
-from tests.support.finders.cluster_finder.judges import data, detours, judge, progress, scope
+from tests.support.finders.cluster_finder.judges import (
+    data,
+    detours,
+    judge,
+    last_replica,
+    progress,
+    scope,
+    truth,
+)
 from tests.support.finders.cluster_finder.recorder import record
+from tests.support.scenarios.terminal import Terminal
 from tests.support.scenarios.text_format import parse
 from worker.agent.task_manager import TaskManager
 
@@ -25,6 +35,9 @@ put .env: KEY=first
 put key: first
 watch shop_api /run/secrets/key
 shoal stack deploy shop
+"""
+WEB = """machines m1 w1
+shoal service create --name web --publish 8080:80 --update-order start-first web:1
 """
 REBOOT = """machines m1 w1 w2
 shoal service create --name web --update-order stop-first --constraint node.role==worker --label shoal.volumes=anywhere --mount type=bind,src=/mnt/shared,dst=/data web:slow
@@ -59,7 +72,38 @@ def forget_removed_stacks(patch):
     patch.setattr("manager.deployments.removed_stacks._has_volumes", lambda *_: False)
 
 
+def stop_first_in_drains(patch):
+    patch.setattr("manager.orchestrator.graceful_drain._may_run_twice", lambda *_: False)
+
+
+def only_exit_with(code, output=""):
+    """Let each command do nothing, except those that create services."""
+
+    def plant(patch):
+        async def run(terminal, line, machine_name):
+            if line == "stack deploy shop" or line.startswith("service create"):
+                return await really_run(terminal, line, machine_name)
+            return Result(code, output, "", output)
+
+        really_run = Terminal.type
+        patch.setattr(Terminal, "type", run)
+
+    plant.__name__ = f"only_exit_with_{code}"
+    return plant
+
+
 PLANTED = [
+    (WEB + "shoal node drain --wait m1", stop_first_in_drains, {last_replica.SUCCESSOR}),
+    (WEB + "shoal node drain --wait m1", only_exit_with(0), {truth.UNDONE}),
+    (WEB + "shoal service scale web=3", only_exit_with(0), {truth.UNDONE}),
+    (STACK + "shoal stack stop shop", only_exit_with(0), {truth.UNDONE}),
+    (STACK + "shoal stack deploy shop web", only_exit_with(1), {progress.FAILS}),
+    (
+        STACK
+        + "edit compose.yaml: web:1 -> web:2\nshoal stack deploy shop\nshoal stack rollback shop",
+        only_exit_with(0, "Deployment 3 of shop runs with the specs of 1."),
+        {truth.ROLLED_BACK},
+    ),
     (
         STACK + "put key: second\nshoal stack deploy shop web\nshoal stack env set shop KEY=v2",
         forget_pinned_secrets,
@@ -72,7 +116,7 @@ PLANTED = [
     ),
     (STACK + "shoal service update --env-add A=1 shop_vpn", stop_owners_first, {data.ESCAPE}),
     (REBOOT, start_beside_a_stopping_task, {data.TWO_WRITERS}),
-    (NO_SPARE_NODE, overlook_a_lack_of_room, {progress.WAKE_UP}),
+    (NO_SPARE_NODE, overlook_a_lack_of_room, {f"{progress.WAKE_UP}: Orchestrator"}),
 ]
 
 

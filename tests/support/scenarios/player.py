@@ -36,7 +36,7 @@ _REACTION_S = 20  # after a fault or a repair, the cluster may look quiet for so
 _OUTAGE_S = 90  # how much longer a step waits for a service that its fault has taken down
 _SETTLE_S = 45  # ends the wait for a crash loop
 # Other variables of this process would override those of a project's `.env`.
-_KEPT_VARIABLES = ("PATH", "HOME", "XDG_", "DOCKER_CONFIG", "GIT_CONFIG_", "PYTEST_")
+_KEPT_VARIABLES = ("PATH", "HOME", "XDG_", "DOCKER_CONFIG", "GIT_CONFIG_", "PYTEST_", "MUTANT_")
 _CI = msgspec.structs.replace(
     ROOT, name="ci", via="access", role=type(ROOT.role).DEPLOY, stacks=("shop",)
 )

@@ -119,5 +119,5 @@ def test_the_page_marks_exactly_the_guarantees_with_a_known_fault():
     page = (ROOT / "docs/reference/guarantees.md").read_text()
     sections = dict(re.findall(r"(?ms)^## ([^\n]+)\n(.*?)(?=^## |\Z)", page))
     marked = {title.lower() for title, text in sections.items() if "Does not hold yet" in text}
-    assert kept.known_kinds() <= set(KINDS)
+    assert [kind for kind in kept.known_kinds() if not kind.startswith(KINDS)] == []
     assert marked == {kind.partition(":")[0] for kind in kept.known_kinds()}

@@ -208,7 +208,7 @@ def _draw_machines(rng: random.Random, project: Project, *, has_faults: bool) ->
     """Three managers take much more CPU time, and only a fault makes them elect."""
     web = project.servers[0]
     needs_workers = "worker" in web.constraint
-    if has_faults and not needs_workers and rng.random() < 0.12:
+    if has_faults and not needs_workers and rng.random() < 0.2:
         return ["m1", "m2", "m3"]
     if web.limit and web.replicas:  # at times, one replica finds no room
         suitable = max(web.replicas - rng.choice([0, 1]), 2)

@@ -131,6 +131,7 @@ class StepEnd:
     began_s: float
     at_s: float
     outcome: Outcome
+    is_deploying: bool  # as `stack history` shows
     nodes: dict[str, Node]
     needs: dict[str, set[str]]  # by service: those on which it depends, also through others
     volumes: dict[str, set[str]]  # by machine: those on its disk

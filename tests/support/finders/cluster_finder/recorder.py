@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from common.model import node as nodes
+from common.model.deployment import RUNNING, Deployment
 from common.model.extension_labels import LOSS_GRACE, NETWORK_OF, ROUTE
 from common.model.proxy_network import PROXY
 from common.model.service import Service, UpdateConfig, UpdateStatus
@@ -104,6 +105,7 @@ class _Recorder:
             began_s=began_s,
             at_s=self._now(),
             outcome=outcome,
+            is_deploying=_is_deploying(self._cluster),
             nodes=_nodes(self._cluster),
             needs=_needs(self._player.events[-1].compose_file),
             volumes={machine.name: _volumes(machine) for machine in self._cluster.machines},
@@ -262,6 +264,11 @@ def _nodes(cluster: SimulatedCluster) -> dict[str, Node]:
         )
         for node in cluster.view().all(nodes.Node)
     }
+
+
+def _is_deploying(cluster: SimulatedCluster) -> bool:
+    deployments = cluster.view().all(Deployment) if cluster.find_leader() else ()
+    return any(deployment.state == RUNNING for deployment in deployments)
 
 
 def _volumes(machine: Machine) -> set[str]:

@@ -16,9 +16,12 @@ SWITCHES = frozenset(
         "--keep-env",
         "--move-volumes",
         "--no-deps",
+        "--quiet",
+        "--renew-anon-volumes",
         "--rollback-on-failure",
         "--volumes",
         "--wait",
+        "--yes",
     }
 )
 _OTHER_NAMES = {"stack up": "stack deploy", "stack down": "stack rm"}
@@ -81,7 +84,7 @@ def _for_stack(request: Request, entries: dict[str, Any]) -> Request:
     if request.command in _WITH_DEPENDENCIES and "--no-deps" not in request.options:
         keys = list(with_dependencies(entries, keys))
     releases = {
-        f"{stack}_{key}": entry["image"]
+        f"{stack}_{key}": entry.get("image", "")
         for key, entry in entries.items()
         if request.command == "stack deploy" and (key in keys or not keys)
     }
@@ -96,7 +99,7 @@ def _split(words: list[str]) -> tuple[list[str], dict[str, str]]:
     rest = iter(words)
     for word in rest:
         if word.startswith("--"):
-            options[word] = "" if word in SWITCHES else next(rest)
+            options[word] = "" if word in SWITCHES else next(rest, "")
         else:
             plain.append(word)
     return plain, options

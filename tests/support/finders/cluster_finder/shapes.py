@@ -35,7 +35,7 @@ SHAPES = {
     "job": 0.06,
     "secret": 0.05,
     "front": 0.12,
-    "sidecar": 0.06,
+    "sidecar": 0.12,
     "migration": 0.35,
     "database": 0.08,
     "redis": 0.1,
@@ -263,6 +263,11 @@ def _add_front(file: Tree, services: Tree) -> None:
 def _add_sidecar(file: Tree, services: Tree) -> None:
     services["vpn"] = {"image": "vpn:1"}
     services["agent"] = {"image": "agent:1", "network_mode": "service:vpn"}
+    # Like web, the owner may have an order, and the sidecar a volume.
+    if rules := services["web"].get("deploy", {}).get("update_config"):
+        services["vpn"]["deploy"] = {"update_config": dict(rules)}
+    if "volumes" in services["web"]:
+        services["agent"]["volumes"] = [f"state:{DATA}"]
 
 
 def _add_redis(file: Tree, services: Tree) -> None:

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import msgspec
+
 from common.model.task import Task, TaskState
 from manager.control.chunked_iteration import exhaust_iterator
 from manager.store.change import PROVISIONAL, Event
@@ -9,6 +11,7 @@ from manager.store.view import Tx
 from tests.support.cluster.cluster import SimulatedCluster
 from tests.support.fakes.memory_proposer import LoopClock
 
+_BOOKKEEPING = ("version", "updated_at")
 _LOOK_S = 5.0
 _REACTION_S = 2.5  # the running loops may wait so long, such as for nodes after an election
 
@@ -37,7 +40,7 @@ def _writes_of_fresh_loops(cluster: SimulatedCluster) -> list[str]:
         loop.reconcile(tx, now)
         name = type(getattr(loop, "_loop", loop)).__name__
         writes += [
-            f"{name} would {event.action} a {type(event.object).__name__}"
+            f"{name} would {event.action} a {type(event.object).__name__}{_describe_change(event)}"
             for event in tx.events
             if not _trims_history(event)
         ]
@@ -49,3 +52,11 @@ def _trims_history(event: Event) -> bool:
     task = event.object
     is_history = isinstance(task, Task) and task.desired_state is not TaskState.REMOVE
     return is_history and event.action == "remove"
+
+
+def _describe_change(event: Event) -> str:
+    if event.old is None:
+        return ""
+    old, new = msgspec.structs.asdict(event.old), msgspec.structs.asdict(event.object)
+    names = [name for name in new if old[name] != new[name] and name not in _BOOKKEEPING]
+    return f" ({', '.join(names)})"

@@ -44,7 +44,7 @@ def judge(scenario: Scenario, only: str = "") -> Verdict:
 
 def _findings(history: History, only: str) -> Iterator[Finding]:
     for module in _JUDGES:
-        if not only or only in module.KINDS:  # some play the scenario again
+        if not only or only.startswith(module.KINDS):  # some play the scenario again
             yield from module.findings(history)
 
 

@@ -13,6 +13,7 @@ OWN_FILES = "data: `stack stop` loses a container's own files"
 LOST_KEY = "data: a stored variable is lost"
 ESCAPE = "data: a sidecar runs outside of its owner's network"
 KINDS = (TWO_WRITERS, DELETED, MISSING, OWN_FILES, LOST_KEY, ESCAPE)
+_RECONNECT_S = 10  # after a fault, a node may need so long to learn that its task was replaced
 
 
 def findings(history: History) -> Iterator[Finding]:
@@ -34,10 +35,11 @@ def _may_overlap(history: History, overlap: Overlap) -> bool:
     if None in specs or any(spec.order == "start-first" for spec in specs if spec):
         return True
     # A node runs its tasks unheard for longer than their loss grace, which a drain overrules.
-    faults = history.faults_within(old.started_s - 30, at_s)
     # One that shuts down is heard, unless the quorum may depend on it.
-    faults = [one for one in faults if one.verb != "shut-down" or one.target.startswith("m")]
-    is_unheard = old.machine != new.machine and any(one.target == old.machine for one in faults)
+    is_unheard = old.machine != new.machine and any(
+        fault.target == old.machine and (fault.verb != "shut-down" or old.machine.startswith("m"))
+        for fault in history.faults_within(at_s - _RECONNECT_S, at_s)
+    )
     commands = history.commands_within(history.end_before(at_s).at_s, at_s)
     is_overruled = any(command.request.is_about_nodes for command in commands)
     return is_unheard and (is_overruled or not all(spec.has_loss_grace for spec in specs if spec))

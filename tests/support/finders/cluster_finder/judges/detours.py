@@ -13,9 +13,9 @@ from collections.abc import Iterator, Sequence
 from tests.support.finders.cluster_finder.history import History, StepEnd
 from tests.support.finders.cluster_finder.judges.expectations import (
     Finding,
+    is_all_well,
     is_disturbed,
     is_sound,
-    is_stopped,
 )
 from tests.support.finders.cluster_finder.recorder import record
 from tests.support.scenarios.text_format import Action, Step
@@ -32,14 +32,18 @@ def findings(history: History) -> Iterator[Finding]:
         direct = _direct(history, steps[first:], history.ends[first - 1])
         indexes = range(first, len(steps))
         calm = list(itertools.takewhile(lambda index: _is_calm(history, index), indexes))
-        if not direct or len(calm) < len(direct) or not _is_well(history, history.ends[first - 1]):
+        if (
+            not direct
+            or len(calm) < len(direct)
+            or not is_all_well(history, history.ends[first - 1])
+        ):
             continue
         after = first + len(direct)
-        # After a detour, the history has other deployments to go back to.
-        later = itertools.takewhile(_is_no_rollback, steps[after : calm[-1] + 1])
+        later = steps[after : calm[-1] + 1]
+        if steps[first].actions[0].text.startswith(_DEPLOY):  # the history has other deployments
+            later = list(itertools.takewhile(_is_no_rollback, later))
         shortcut = dataclasses.replace(history.scenario, steps=[*steps[:first], *direct, *later])
-        other = record(shortcut, to_rest=False)
-        yield from _differences(history.ends[after - 1 :], other.ends[after - 1 :])
+        yield from _differences(history, record(shortcut, to_rest=False), after)
         return  # each further play would cost as much as another seed
 
 
@@ -73,25 +77,22 @@ def _is_calm(history: History, index: int) -> bool:
     return is_plain and is_good and not is_disturbed(history, end.began_s, end.at_s)
 
 
-def _is_well(history: History, end: StepEnd) -> bool:
-    """Whether all services run. `up` after `down` also starts one that was scaled to 0."""
-    specs = list(history.servers(end.at_s))
-    has_all = {
-        spec.service for spec in history.specs if spec.since_s <= end.at_s and not spec.is_job
-    }
-    return (
-        {spec.service for spec in specs} == has_all
-        and all(node.is_active for node in end.nodes.values())
-        and all(is_sound(spec) and spec.status in ("", "completed") for spec in specs)
-        and all(history.serving(spec.service, end.at_s) for spec in specs)
-        and not any(is_stopped(history, spec.service, end.at_s) for spec in specs)
-    )
-
-
-def _differences(detoured: list[StepEnd], direct: list[StepEnd]) -> Iterator[Finding]:
-    for found, wanted in zip(detoured, direct, strict=False):
-        if facts := _facts(found) ^ _facts(wanted):
+def _differences(detoured: History, direct: History, after: int) -> Iterator[Finding]:
+    for index in range(after - 1, len(direct.ends)):
+        found, wanted = detoured.ends[index], direct.ends[index]
+        facts = _facts(found) ^ _facts(wanted)
+        if index >= after:
+            facts |= _effects(detoured, found) ^ _effects(direct, wanted)
+        if facts:
             yield Finding(CHANGED, found.at_s, f"only one play has {sorted(facts)}")
+
+
+def _effects(history: History, end: StepEnd) -> set[tuple[str, str]]:
+    started = (run for run in history.runs if end.began_s <= run.started_s <= end.at_s)
+    return {
+        ("exit codes", str(end.outcome.exit_codes)),
+        *((run.service, "starts") for run in started),
+    }
 
 
 def _facts(end: StepEnd) -> set[tuple[str, str]]:

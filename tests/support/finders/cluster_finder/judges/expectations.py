@@ -63,6 +63,22 @@ def is_disturbed(history: History, from_s: float, until_s: float) -> bool:
     return is_meddled or bool(history.faults_within(from_s - AFTERMATH_S, until_s))
 
 
+def is_all_well(history: History, end: StepEnd) -> bool:
+    """Whether all nodes are active, and each service so far serves with a good release."""
+    specs = list(history.servers(end.at_s))
+    has_all = {
+        spec.service for spec in history.specs if spec.since_s <= end.at_s and not spec.is_job
+    }
+    return (
+        {spec.service for spec in specs} == has_all
+        and not end.is_deploying
+        and all(node.is_active for node in end.nodes.values())
+        and all(is_sound(spec) and spec.status in ("", "completed") for spec in specs)
+        and all(history.serving(spec.service, end.at_s) for spec in specs)
+        and not any(is_stopped(history, spec.service, end.at_s) for spec in specs)
+    )
+
+
 def has_local_data(spec: Spec) -> bool:
     return spec.has_volume or spec.release.startswith(("wiki:", "redis:"))
 

@@ -10,7 +10,8 @@ UPDATE = "last replica: an update stops it while another one starts"
 GLOBAL_UPDATE = "last replica: the update of a global service stops it while another one starts"
 NODE_CHANGE = "last replica: a change of its node stops it while another one starts"
 BATCH = "last replica: one batch of an update stops all serving replicas"
-KINDS = (SCALING, UPDATE, GLOBAL_UPDATE, NODE_CHANGE, BATCH)
+SUCCESSOR = "last replica: with start-first, it stops before its successor serves"
+KINDS = (SCALING, UPDATE, GLOBAL_UPDATE, NODE_CHANGE, BATCH, SUCCESSOR)
 
 _NOTICE_S = 3  # the leader may not know what has happened so shortly before a stop
 _SIGNAL_S = 10  # a task gets no more visitors at most so long before its stop signal
@@ -47,6 +48,8 @@ def _judge_stop(history: History, run: Run, spec: Spec, at_s: float) -> Iterator
     recent = [other for other in others if other.serves_within(at_s - _NOTICE_S, at_s)]
     coming = [other for other in others if _is_coming(other, at_s)]
     motive = _motive(history, run, spec, at_s)
+    if motive and _starts_first(spec) and (successors := _successors(history, run, at_s)):
+        yield Finding(SUCCESSOR, at_s, f"{run} stops before {listed(successors)} serves")
     slots = spec.replicas or len({run.slot, *(other.slot for other in recent + coming)})
     parallelism = spec.rollback_parallelism if "rollback" in spec.status else spec.parallelism
     if motive in (UPDATE, GLOBAL_UPDATE) and not 0 < parallelism < slots:
@@ -56,6 +59,21 @@ def _judge_stop(history: History, run: Run, spec: Spec, at_s: float) -> Iterator
     batch = [other for other in recent if abs(other.signal_s - run.signal_s) < _BATCH_S]
     if batch and motive in (UPDATE, GLOBAL_UPDATE):
         yield Finding(BATCH, at_s, f"{listed([run, *batch])} stop, of {slots} replicas")
+
+
+def _starts_first(spec: Spec) -> bool:
+    """Whether the user has asked for that, and two tasks fit. A rollback has its own order."""
+    has_room = not (spec.is_one_per_node or has_local_data(spec))
+    return spec.order == "start-first" and has_room and "rollback" not in spec.status
+
+
+def _successors(history: History, run: Run, at_s: float) -> list[Run]:
+    return [
+        other
+        for other in history.runs_of(run.service)
+        if other.slot == run.slot and other.is_sound
+        if run.started_s < other.started_s < run.ended_s + _NOTICE_S and at_s < other.up_s < NEVER
+    ]
 
 
 def _is_coming(run: Run, at_s: float) -> bool:

@@ -95,7 +95,9 @@ def _cost_s(
     if _costs_quorum(history, end, fault) or _lacks_other_node(history, spec, end):
         return whole_s
     hit = [run for run in runs if run.machine == fault.target and run.runs_at(fault.began_s - 0.1)]
-    if hit and (has_local_data(spec) or spec.has_loss_grace or spec.has_shared_files):
+    is_tied = has_local_data(spec) or spec.has_loss_grace or spec.has_shared_files
+    # Without a place for the lost replica, an update goes on with those that are left.
+    if hit and (is_tied or spec.replicas is None or spec.is_one_per_node):
         return whole_s
     is_silent = fault.verb in ("freeze", "stop-daemon", "kill-daemon")
     # Its daemon cannot report that a task has ended, and the leader does not guess.
@@ -106,7 +108,7 @@ def _cost_s(
         is_cause = bool(hit) and not is_silent and from_s >= fault.began_s
         if from_s - _NOTICE_S <= fault.began_s <= until_s and not is_cause:
             return whole_s
-    is_last = not history.serving(spec.service, fault.began_s + _NOTICE_S)
+    is_last = not history.serving(spec.service, fault.began_s + 1)
     return _FAILOVER_S + start_s if hit and is_last and not is_silent else _DETECTION_S
 
 

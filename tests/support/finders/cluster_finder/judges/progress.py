@@ -2,13 +2,17 @@
 
 from collections.abc import Iterator
 
-from tests.support.finders.cluster_finder.history import History, Spec, StepEnd
+from tests.support.finders.cluster_finder.history import Command, History, Spec, StepEnd
 from tests.support.finders.cluster_finder.judges.expectations import (
+    AFTERMATH_S,
     Finding,
+    is_all_well,
     is_disturbed,
     is_sound,
+    is_sound_release,
     is_stopped,
     possible_replicas,
+    suitable_nodes,
 )
 from tests.support.scenarios.player import INTERRUPTED, PATIENCE_S
 
@@ -16,8 +20,15 @@ MISSING = "progress: a service with a good release lacks replicas"
 UNFINISHED = "progress: a good release does not reach all replicas"
 ENDLESS = "progress: a command does not end"
 UNEXPLAINED = "progress: `why` does not name a service that is down"
-WAKE_UP = "progress: the leader overlooks work"
-KINDS = (MISSING, UNFINISHED, ENDLESS, UNEXPLAINED, WAKE_UP)
+WAKE_UP = "progress: a control loop overlooks work"  # the loop's name follows
+FAILS = "progress: a good command fails on a calm cluster"
+KINDS = (MISSING, UNFINISHED, ENDLESS, UNEXPLAINED, WAKE_UP, FAILS)
+# Others may find nothing to do, or nothing to go back to.
+_ALWAYS_POSSIBLE = (
+    *(f"stack {verb}" for verb in ("deploy", "stop", "start", "restart", "rm", "env set")),
+    *(f"service {verb}" for verb in ("update", "scale", "refresh")),
+    *(f"node {verb}" for verb in ("activate", "update")),
+)
 _CALM_S = 150  # of a command's time, so much has to be without faults and other commands
 
 
@@ -27,13 +38,36 @@ def findings(history: History) -> Iterator[Finding]:
             if is_sound(spec) and not is_stopped(history, spec.service, end.at_s):
                 yield from _of_service(history, spec, end)
     for command in history.commands:
+        if command.exit_code not in (0, INTERRUPTED) and _has_to_succeed(history, command):
+            yield Finding(FAILS, command.ended_s, f"{command}: {command.output.strip()}")
         if command.exit_code == INTERRUPTED and command.ended_s - command.began_s >= PATIENCE_S - 1:
             since_s = command.ended_s - _CALM_S
             is_alone = history.commands_within(since_s, command.ended_s) == [command]
             if is_alone and not history.faults_within(since_s, command.ended_s):
                 yield Finding(ENDLESS, command.ended_s, f"{command} still runs")
     yield from _of_why(history, history.ends[-1])
-    yield from (Finding(WAKE_UP, at_s, text) for text, at_s in history.missed_wake_ups.items())
+    for text, at_s in history.missed_wake_ups.items():
+        yield Finding(f"{WAKE_UP}: {text.split()[0]}", at_s, text)
+
+
+def _has_to_succeed(history: History, command: Command) -> bool:
+    request = command.request
+    before = history.end_before(command.began_s)
+    end = history.ends[history.step_at(command.ended_s)]
+    if request.command not in _ALWAYS_POSSIBLE or command.is_restricted:
+        return False
+    if history.commands_within(end.began_s, end.at_s) != [command]:
+        return False
+    if history.faults_within(end.began_s - AFTERMATH_S, end.at_s):
+        return False
+    named = [spec for spec in history.servers(before.at_s) if request.names(spec.service)]
+    specs = [spec for spec in history.specs if end.began_s <= spec.since_s <= end.at_s]
+    is_good = all(map(is_sound, specs)) and all(map(is_sound_release, request.releases.values()))
+    is_limited = any(spec.is_one_per_node for spec in named)
+    if request.command == "service scale":
+        is_limited |= any(spec.has_volume or spec.replicas is None for spec in named)
+    has_nodes = all(suitable_nodes(spec, before) for spec in named)
+    return bool(named) and is_good and has_nodes and not is_limited and is_all_well(history, before)
 
 
 def _of_service(history: History, spec: Spec, end: StepEnd) -> Iterator[Finding]:
@@ -53,7 +87,9 @@ def _of_service(history: History, spec: Spec, end: StepEnd) -> Iterator[Finding]
         yield Finding(MISSING, end.at_s, f"{text}; its update is {spec.status or 'none'}")
     elif possible >= len(runs) > 0 and end is history.ends[-1] and "paused" not in spec.status:
         waits_for_room = spec.order == "start-first" and spec.is_one_per_node
-        if any(run.release != spec.release for run in runs) and not waits_for_room:
+        is_stuck = spec.status in ("updating", "rollback_started") and spec.since_s < end.began_s
+        is_behind = any(run.release != spec.release for run in runs)
+        if (is_stuck or is_behind) and not waits_for_room:
             text = f"{spec.service} has {spec.release}, and its update is {spec.status or 'none'}"
             yield Finding(UNFINISHED, end.at_s, f"{text}: {spec.message}")
 

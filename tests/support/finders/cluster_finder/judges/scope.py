@@ -38,7 +38,8 @@ def _is_at_rest(history: History, end: StepEnd) -> bool:
     """Whether no earlier work goes on."""
     specs = list(history.servers(end.at_s))
     is_updating = any(spec.status in ("updating", "rollback_started") for spec in specs)
-    return not is_updating and all(node.is_active for node in end.nodes.values())
+    is_working = is_updating or end.is_deploying
+    return not is_working and all(node.is_active for node in end.nodes.values())
 
 
 def _of_left_out(history: History, commands: list[Command], end: StepEnd) -> Iterator[Finding]:

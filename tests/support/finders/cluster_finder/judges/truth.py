@@ -5,32 +5,41 @@ import itertools
 import re
 from collections.abc import Iterator
 
-from tests.support.finders.cluster_finder.history import Command, History, Spec, StepEnd
+from common.model.proxy_network import PROXY
+from tests.support.cluster.visitors import SAMPLE_S
+from tests.support.finders.cluster_finder.history import Command, History, Spec, StepEnd, listed
 from tests.support.finders.cluster_finder.judges.expectations import (
+    AFTERMATH_S,
     Finding,
     has_served,
-    is_disturbed,
+    is_sound,
     is_stopped,
     possible_replicas,
 )
+from tests.support.finders.cluster_finder.shapes import STACK
 
 EXIT_CODE = "truth: a command exits with 0, but its release has not run"
 COMPLETED = "truth: an update is completed, but its release has not run"
 ROLLED_BACK = "truth: a command says that the old deployment runs, but a service does not"
 OVERTAKEN = "truth: a command exits with 0, but another one has replaced its release unrun"
 NOT_MOVED = "truth: `drain --move-volumes` exits with 0, but a volume has not moved"
-KINDS = (EXIT_CODE, OVERTAKEN, COMPLETED, ROLLED_BACK, NOT_MOVED)
-_RUNS_AGAIN = re.compile(r"runs deployment \d+ again")
+UNDONE = "truth: a command exits with 0, but has not done what it says"
+KINDS = (EXIT_CODE, OVERTAKEN, COMPLETED, ROLLED_BACK, NOT_MOVED, UNDONE)
+_SIGNAL_S = 2  # a task that was told to stop gets its signal within this time
+_RUNS_AGAIN = re.compile(r"runs deployment (\d+) again|runs with the specs of (\d+)")
 
 
 def findings(history: History) -> Iterator[Finding]:
     for command in history.commands:
         if command.has_waited:
             yield from _of_exit_code(history, command)
+        if command.has_waited and _is_alone(history, command):
+            for text in _left_undone(history, command):
+                yield Finding(UNDONE, command.ended_s, f"after {command}, {text}")
         if command.has_waited and "--move-volumes" in command.request.options:
             yield from _of_drain(history, command)
-        if _RUNS_AGAIN.search(command.output):
-            yield from _of_rollback(history, command)
+        if (match := _RUNS_AGAIN.search(command.output)) and _is_alone(history, command):
+            yield from _of_rollback(history, command, int(match[1] or match[2]))
     for spec in history.servers(history.ends[-1].at_s):
         for old, new in itertools.pairwise(history.specs_of(spec.service)):
             is_new = (old.status, old.release) != (new.status, new.release)
@@ -79,18 +88,62 @@ def _holders(volume: str, end: StepEnd) -> list[str]:
     return [machine for machine, volumes in end.volumes.items() if volume in volumes]
 
 
-def _of_rollback(history: History, command: Command) -> Iterator[Finding]:
+def _is_alone(history: History, command: Command) -> bool:
+    """Whether its step has no other command, and no fault."""
     end = history.ends[history.step_at(command.ended_s)]
-    if history.commands_within(command.began_s, end.at_s) != [command]:
-        return
-    if is_disturbed(history, command.began_s, end.at_s):
-        return
-    for service in command.request.releases:
-        spec = history.spec(service, end.at_s)
-        if spec is None or spec.is_job or not has_served(history, service, command.began_s):
+    commands = history.commands_within(end.began_s, end.at_s)
+    return commands == [command] and not history.faults_within(end.began_s - AFTERMATH_S, end.at_s)
+
+
+def _left_undone(history: History, command: Command) -> Iterator[str]:
+    """Yield what the processes show against a command that ships no release."""
+    request = command.request
+    at_s = command.ended_s + SAMPLE_S
+    staying = [run for run in history.runs if run.runs_at(at_s) and run.signal_s > at_s + _SIGNAL_S]
+    if request.command == "stack stop":
+        yield from (f"{run} runs" for run in staying if request.names(run.service))
+    if request.command == "node drain" and request.options.keys() & {"--wait", "--move-volumes"}:
+        on_node = (run for run in staying if [run.machine] == request.arguments)
+        yield from (f"{run} runs" for run in on_node if run.service != PROXY)
+    if request.command == "service scale":
+        service, _, wanted = request.arguments[0].partition("=")
+        slots = {run.slot for run in staying if run.service == service}
+        spec = history.spec(service, at_s)
+        end = history.ends[history.step_at(command.ended_s)]
+        if spec is None or is_stopped(history, service, at_s):
+            return
+        least = possible_replicas(history, spec, end) if is_sound(spec) else 0
+        if spec.replicas != int(wanted) or not least <= len(slots) <= spec.replicas:
+            yield f"{service} has {len(slots)} replicas"
+
+
+def _of_rollback(history: History, command: Command, number: int) -> Iterator[Finding]:
+    end = history.ends[history.step_at(command.ended_s)]
+    # The rollback has undone what its dependencies lacked.
+    independent = dataclasses.replace(end, needs={})
+    releases = _releases_of_deployment(history, number, command.began_s)
+    for spec in history.servers(end.at_s):
+        service = spec.service
+        if not command.request.names(service) or not has_served(history, service, command.began_s):
             continue
-        # The rollback has undone what its dependencies lacked.
-        alone = dataclasses.replace(end, needs={})
-        runs = [run for run in history.runs_of(service) if run.runs_at(end.at_s)]
-        if possible_replicas(history, spec, alone) and not runs:
-            yield Finding(ROLLED_BACK, command.ended_s, f"after {command}, {service} has no task")
+        # Only a deployment starts stopped services.
+        is_left_stopped = not command.request.releases and is_stopped(history, service, end.at_s)
+        if is_left_stopped or not possible_replicas(history, spec, independent):
+            continue
+        running = {run.release for run in history.runs_of(service) if run.runs_at(end.at_s)}
+        if not running or (service in releases and running != {releases[service]}):
+            text = f"after {command}, {service} runs {listed(sorted(running))}"
+            yield Finding(ROLLED_BACK, command.ended_s, text)
+
+
+def _releases_of_deployment(history: History, number: int, until_s: float) -> dict[str, str]:
+    """Return those that it has named, of the services that only deployments have changed since."""
+    commands = history.commands_within(0, until_s)
+    told = (one for one in commands if f"Deployment {number} of {STACK} runs." in one.output)
+    deployment = next(told, None)
+    if deployment is None or any(one.request.command == "stack rm" for one in commands):
+        return {}
+    later = history.commands_within(deployment.began_s, until_s)
+    changes = [one.request for one in later if one.request.command.startswith("service")]
+    releases = deployment.request.releases.items()
+    return {name: tag for name, tag in releases if not any(one.names(name) for one in changes)}
