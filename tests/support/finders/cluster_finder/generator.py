@@ -211,7 +211,7 @@ def _draw_machines(rng: random.Random, project: Project, *, has_faults: bool) ->
     if has_faults and not needs_workers and rng.random() < 0.2:
         return ["m1", "m2", "m3"]
     if web.limit and web.replicas:  # at times, one replica finds no room
-        suitable = max(web.replicas - rng.choice([0, 1]), 2)
+        suitable = max(web.replicas - (rng.random() < 0.15), 2)
     else:
         suitable = rng.choice([2, 2, 3] if web.replicas else [2, 2, 2, 2, 3])
     workers = min(suitable, 2) if needs_workers else suitable - 1

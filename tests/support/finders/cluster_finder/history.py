@@ -139,6 +139,14 @@ class StepEnd:
     own_files: dict[str, bool]  # by service: whether its containers have what they wrote before
 
 
+class Assignment(NamedTuple):
+    """A task gets its node, as `service ps` shows."""
+
+    service: str
+    machine: str
+    at_s: float
+
+
 class Census(NamedTuple):
     at_s: float
     counts: dict[str, int]
@@ -150,6 +158,7 @@ class History:
     runs: list[Run] = dataclasses.field(default_factory=list)
     specs: list[Spec] = dataclasses.field(default_factory=list)  # each change
     removals: list[tuple[str, float]] = dataclasses.field(default_factory=list)  # of services
+    assignments: dict[str, Assignment] = dataclasses.field(default_factory=dict)  # by task
     commands: list[Command] = dataclasses.field(default_factory=list)
     faults: list[Fault] = dataclasses.field(default_factory=list)
     writes: list[Write] = dataclasses.field(default_factory=list)

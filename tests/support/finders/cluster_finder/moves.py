@@ -302,11 +302,11 @@ class Kind(NamedTuple):
 
 PROJECT_FILES = ("key", "app.conf", "web.env")
 COMMANDS = (
-    Kind(Moves.release_one, 4, ("stack", "api")),
-    Kind(Moves.roll_back, 4),
+    Kind(Moves.release_one, 7, ("stack", "api")),
+    Kind(Moves.roll_back, 5),
     Kind(Moves.refresh, 0.4),
-    Kind(Moves.scale, 6, ("replicas",)),
-    Kind(Moves.crash, 5, ("neighbour",)),
+    Kind(Moves.scale, 5, ("replicas",)),
+    Kind(Moves.crash, 2.5, ("neighbour",)),
     Kind(Moves.change_service, 1.5),
     Kind(Moves.come_and_go, 0.3),
     Kind(Moves.rotate, 0.5, ("secret",)),
@@ -316,16 +316,16 @@ COMMANDS = (
     Kind(Moves.take_detour, 1, ("stack", "api", "variables", "project-files", "database")),
     Kind(Moves.maintenance, 0.2, ("route",)),
     Kind(Moves.drain, 4),
-    Kind(Moves.move_volumes, 4, ("volume",)),
+    Kind(Moves.move_volumes, 3, ("volume",)),
     Kind(Moves.move_label, 0.6, ("labelled",)),
     Kind(Moves.change_role, 0.3),
     Kind(Moves.join_or_leave, 0.6),
 )
 FAULTS = (
-    Kind(Moves.crash, 3, ("neighbour",)),
+    Kind(Moves.crash, 2, ("neighbour",)),
     Kind(Moves.reboot, 7, ("slow",)),
-    Kind(Moves.lose_node, 3),
-    Kind(Moves.hang, 5, ("bystander",)),
+    Kind(Moves.lose_node, 6),
+    Kind(Moves.hang, 3, ("bystander",)),
     Kind(Moves.hiccup, 1),
 )
 

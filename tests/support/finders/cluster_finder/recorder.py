@@ -11,13 +11,16 @@ from common.model.deployment import RUNNING, Deployment
 from common.model.extension_labels import LOSS_GRACE, NETWORK_OF, ROUTE
 from common.model.proxy_network import PROXY
 from common.model.service import Service, UpdateConfig, UpdateStatus
+from common.model.task import Task
 from manager.store.tables import KINDS
+from manager.store.view import View
 from tests.support.cluster.cluster import SimulatedCluster
 from tests.support.cluster.machine import GB, Machine
 from tests.support.cluster.shim import Process
 from tests.support.cluster.sidecars import escapes
 from tests.support.finders.cluster_finder.history import (
     NEVER,
+    Assignment,
     Census,
     Command,
     Fault,
@@ -179,6 +182,16 @@ class _Recorder:
         ]
         self.history.removals += [(name, self._now()) for name in self._specs.keys() - specs.keys()]
         self._specs = specs
+        self._note_assignments(view)
+
+    def _note_assignments(self, view: View) -> None:
+        for task in view.all(Task):
+            if task.id in self.history.assignments:
+                continue
+            node, service = view.get(nodes.Node, task.node_id), view.get(Service, task.service_id)
+            if node and service:
+                assignment = Assignment(service.spec.name, node.description.hostname, self._now())
+                self.history.assignments[task.id] = assignment
 
     def _note_write(self, process: Process, path: str, text: str) -> None:
         self._note_starts()

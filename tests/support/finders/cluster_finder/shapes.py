@@ -15,15 +15,15 @@ TIGHT_MEMORY = "5G"  # a machine has room for one such task
 # Each has the chance that a seed switches it on.
 SHAPES = {
     "stack": 0.45,
-    "global": 0.3,
-    "replicas": 0.35,
+    "global": 0.33,
+    "replicas": 0.5,
     "slow": 0.1,
     "busy-manager": 0.5,
     "neighbour": 0.1,
-    "parallel": 0.55,
+    "parallel": 0.65,
     "failure-action": 0.35,
     "delay": 0.08,
-    "tight": 0.3,
+    "tight": 0.4,
     "grace": 0.15,
     "workers": 0.3,
     "labelled": 0.03,
@@ -193,7 +193,7 @@ def draw_project(rng: random.Random, needed: Collection[str]) -> Project:
 
 def _draw_web(rng: random.Random, shapes: Collection[str]) -> Server:
     web = Server(key="web", repository="web", port=8080)
-    web.replicas = rng.choice([2, 3]) if "replicas" in shapes else 1
+    web.replicas = rng.choice([2, 3, 3]) if "replicas" in shapes else 1
     if "global" in shapes:
         web.replicas = None
     web.order = rng.choice(["", "stop-first", "start-first"])

@@ -20,7 +20,8 @@ from tests.support.scenarios.images import PULL_S
 from tests.support.scenarios.text_format import FAULTS, REPAIRS, Action, Step
 
 LATE = "progress: an outage lasts longer than its causes together"
-KINDS = (LATE,)
+HUNG_NODE = "progress: a new task waits for a node that hangs, although another one is free"
+KINDS = (LATE, HUNG_NODE)
 
 _SLACK_S = 5
 _NOTICE_S = 4  # a stop is ordered up to so long before its outage, and cannot be taken back
@@ -30,7 +31,10 @@ _RESTART_S = 6
 
 
 def findings(history: History) -> Iterator[Finding]:
-    explained = {history.step_at(finding.at_s) for finding in last_replica.findings(history)}
+    misplaced = list(_on_hung_nodes(history))
+    yield from misplaced
+    causes = (*misplaced, *last_replica.findings(history))
+    explained = {history.step_at(finding.at_s) for finding in causes}
     for index, end in enumerate(history.ends[:-1]):
         faults = [fault for fault in history.faults if end.began_s <= fault.began_s < end.at_s]
         if not faults or index in explained:
@@ -38,6 +42,21 @@ def findings(history: History) -> Iterator[Finding]:
         for spec in history.servers(end.began_s):
             if _is_comparable(history, spec, end):
                 yield from _of_service(history, spec, index, faults)
+
+
+def _on_hung_nodes(history: History) -> Iterator[Finding]:
+    for service, machine, at_s in history.assignments.values():
+        spec = history.spec(service, at_s)
+        end = history.ends[history.step_at(at_s)]
+        if spec is None or spec.replicas is None or spec.is_one_per_node or spec.is_sidecar:
+            continue
+        if has_local_data(spec) or service.endswith("_vpn") or _lacks_other_node(history, spec, end):
+            continue
+        for fault in history.faults:
+            is_hang = (fault.verb, fault.target) == ("freeze", machine)
+            is_known = fault.began_s + _NOTICE_S < at_s < fault.ended_s - _SLACK_S
+            if is_hang and is_known and not _costs_quorum(history, end, fault):
+                yield Finding(HUNG_NODE, at_s, f"{machine} gets a task of {service}")
 
 
 def _is_comparable(history: History, spec: Spec, end: StepEnd) -> bool:
