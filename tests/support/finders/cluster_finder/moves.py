@@ -45,7 +45,7 @@ class Moves:
         self._left: list[str] = []
         self._misfits: dict[str, str] = {}  # why the last release of a server fits nowhere
         self._migration_fails = False
-        self._rolls_back = rng.choice([0, 0.5, 0.9])
+        self._rolls_back = rng.choice([0.2, 0.6, 0.9])
 
     # Releases
 
@@ -168,8 +168,11 @@ class Moves:
 
     def stop(self) -> Move:
         target = self._some()
-        closers = [f"stack start {target}", f"stack start {target}", f"stack up {target}"]
-        return _undone_by(_typed(f"stack stop {target}"), self._rng.choice(closers))
+        verb = self._rng.choice(["start", "up", "release"])
+        move = _typed(f"stack stop {target}")
+        if verb == "release":  # a deployment starts its services
+            return dataclasses.replace(move, closer=self.release())
+        return _undone_by(move, f"stack {verb} {target}")
 
     def down(self) -> Move:
         return _undone_by(_typed(f"stack down {STACK}"), f"stack up {STACK}")

@@ -36,7 +36,7 @@ SHAPES = {
     "secret": 0.05,
     "front": 0.12,
     "sidecar": 0.12,
-    "migration": 0.35,
+    "migration": 0.42,
     "database": 0.08,
     "redis": 0.1,
     "project-files": 0.08,

@@ -50,7 +50,11 @@ def _on_hung_nodes(history: History) -> Iterator[Finding]:
         end = history.ends[history.step_at(at_s)]
         if spec is None or spec.replicas is None or spec.is_one_per_node or spec.is_sidecar:
             continue
-        if has_local_data(spec) or service.endswith("_vpn") or _lacks_other_node(history, spec, end):
+        if (
+            has_local_data(spec)
+            or service.endswith("_vpn")
+            or _lacks_other_node(history, spec, end)
+        ):
             continue
         for fault in history.faults:
             is_hang = (fault.verb, fault.target) == ("freeze", machine)

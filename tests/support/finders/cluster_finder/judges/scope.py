@@ -93,8 +93,9 @@ def _of_cancelled(history: History, command: Command) -> Iterator[Finding]:
         return
     releases = command.request.releases
     rolls_back = "--rollback-on-failure" in command.request.options
-    others = [one for one in history.commands_within(command.began_s, end.at_s) if one != command]
-    if any(one.request.names(service) for one in others for service in releases):
+    since = history.commands_within(command.began_s, end.at_s)
+    corrections = (one.request for one in since if one.began_s > command.began_s)
+    if any(request.names(service) for request in corrections for service in releases):
         return
     for service, release in releases.items():
         spec = history.spec(service, end.at_s)
