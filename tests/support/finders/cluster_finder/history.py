@@ -80,6 +80,7 @@ class Command:
     line: str
     request: Request
     is_restricted: bool
+    asks_too_much: bool  # it reserves more memory than a machine has
     began_s: float
     ended_s: float
     exit_code: int

@@ -6,7 +6,13 @@ import random
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from tests.support.finders.cluster_finder.shapes import NODE_LABEL, STACK, Project, Server
+from tests.support.finders.cluster_finder.shapes import (
+    NODE_LABEL,
+    STACK,
+    TOO_MUCH_MEMORY,
+    Project,
+    Server,
+)
 from tests.support.scenarios.text_format import REPAIR_OF
 
 # Each kind of release has its weight. `nowhere` fits on no node.
@@ -55,7 +61,7 @@ class Moves:
         server = self._server()
         image, misfit = self._draw_release(server)
         flags = {
-            "memory": "--reserve-memory 5120G",
+            "memory": f"--reserve-memory {TOO_MUCH_MEMORY}",
             "constraint": "--constraint-add node.labels.typo==1",
         }
         undo = {
@@ -89,7 +95,7 @@ class Moves:
             image, misfit = self._draw_release(server, is_good=fails)
             edits.append(_set(server.key, "image", image))
             if misfit or self._misfits.get(server.key):
-                memory = "5120G" if misfit else server.memory
+                memory = TOO_MUCH_MEMORY if misfit else server.memory
                 edits.append(
                     _set(server.key, "deploy.resources.reservations.memory", f"'{memory}'")
                 )

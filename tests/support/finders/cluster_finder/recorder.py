@@ -37,7 +37,7 @@ from tests.support.finders.cluster_finder.requests import (
     read_services,
     with_dependencies,
 )
-from tests.support.finders.cluster_finder.shapes import STACK
+from tests.support.finders.cluster_finder.shapes import STACK, TOO_MUCH_MEMORY
 from tests.support.finders.cluster_finder.wake_ups import watch_for_missed_wake_ups
 from tests.support.scenarios.observer import task_name
 from tests.support.scenarios.player import Event, Player, open_player
@@ -314,6 +314,7 @@ def _command(event: Event) -> Command:
         line=line,
         request=read_request(line, event.compose_file),
         is_restricted=event.action.verb == "as",
+        asks_too_much=TOO_MUCH_MEMORY in line + event.compose_file,
         began_s=event.began_s,
         ended_s=event.ended_s,
         exit_code=event.exit_code,

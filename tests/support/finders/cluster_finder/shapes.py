@@ -12,6 +12,7 @@ STACK = "shop"
 PGDATA = "/var/lib/postgresql/data"
 NODE_LABEL = "app=1"
 TIGHT_MEMORY = "5G"  # a machine has room for one such task
+TOO_MUCH_MEMORY = "5120G"
 # Each has the chance that a seed switches it on.
 SHAPES = {
     "stack": 0.45,
@@ -210,7 +211,7 @@ def _draw_web(rng: random.Random, shapes: Collection[str]) -> Server:
     if "tight" in shapes and web.replicas:
         web.limit = rng.choice(["per-node", "per-node", "port", "memory"])
     if "grace" in shapes:
-        web.loss_grace = "5m"
+        web.loss_grace = "3m"
     if "workers" in shapes:
         web.constraint = "node.role==worker"
     if "labelled" in shapes:

@@ -111,6 +111,9 @@ def _has_home(history: History, spec: Spec, end: StepEnd, suitable: set[str]) ->
     runs = [run for run in history.runs_of(spec.service) if run.started_s <= end.at_s]
     if not runs or not suitable:
         return False
+    if any(one.replicas != 1 for one in history.specs_of(spec.service)):
+        is_moved = any("move" in one.line for one in history.commands_within(0, end.at_s))
+        return not is_moved and {run.machine for run in runs} <= suitable  # each has a volume
     home = runs[-1].machine
     commands = history.commands_within(runs[-1].started_s, end.at_s)
     moves = [one for one in commands if one.request.is_about_nodes and "move" in one.line]
@@ -119,7 +122,7 @@ def _has_home(history: History, spec: Spec, end: StepEnd, suitable: set[str]) ->
     # Its new home is any other node, so all of those have to suit it.
     last = moves[-1]
     has_moved = last.exit_code == 0 and last.request.arguments == [home]
-    return has_moved and spec.replicas == 1 and suitable >= end.nodes.keys() - {home}
+    return has_moved and suitable >= end.nodes.keys() - {home}
 
 
 def _has_dependencies(history: History, spec: Spec, end: StepEnd) -> bool:

@@ -54,7 +54,7 @@ def _has_to_succeed(history: History, command: Command) -> bool:
     request = command.request
     before = history.end_before(command.began_s)
     end = history.ends[history.step_at(command.ended_s)]
-    if request.command not in _ALWAYS_POSSIBLE or command.is_restricted:
+    if request.command not in _ALWAYS_POSSIBLE or command.is_restricted or command.asks_too_much:
         return False
     if history.commands_within(end.began_s, end.at_s) != [command]:
         return False
