@@ -32,7 +32,7 @@ crash shop_queue
 edit compose.yaml: redis:7 -> redis:8
 shoal stack deploy shop
 """)
-USUAL_SEEDS = range(60)
+USUAL_SEEDS = range(100)
 
 
 @pytest.fixture

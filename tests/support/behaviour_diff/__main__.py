@@ -27,7 +27,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "--base", required=True, metavar="COMMIT", help="the commit to compare with"
     )
     parser.add_argument(
-        "--seeds", type=parse_seeds, default="60", help=f"{SEEDS_HELP} (default: 60)"
+        "--seeds", type=parse_seeds, default="100", help=f"{SEEDS_HELP} (default: 100)"
     )
     parser.add_argument("--no-shrink", action="store_true", help="do not shorten the scenarios")
     options = parser.parse_args(arguments)

@@ -39,7 +39,7 @@ SHAPES = {
     "sidecar": 0.12,
     "migration": 0.42,
     "database": 0.08,
-    "redis": 0.1,
+    "redis": 0.2,
     "project-files": 0.08,
 }
 _ONLY_IN_STACKS = {"front", "sidecar", "migration", "database", "redis", "project-files"}
