@@ -17,7 +17,13 @@ from common.model.service import Service
 from common.model.sidecars import owner_key
 from common.model.task import Task, TaskState
 from common.reason_codes import Reason
-from manager.orchestrator import dependencies, group_turns, node_waits, restart, update
+from manager.orchestrator import (
+    dependencies,
+    group_turns,
+    node_waits,
+    restart,
+    update_slots,
+)
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
@@ -111,7 +117,7 @@ def _begins_update(context: ServiceContext, task_plan: TaskPlan) -> bool:
     service = context.service
     if service.spec.mode.replicated is None or service.update_status is not None:
         return False
-    if begins := update.needs_replacement(context, task_plan.tasks()):
+    if begins := update_slots.needs_replacement(context, task_plan.tasks()):
         task_plan.schedule_wakeup(context.now + _RECHECK)
     return begins
 

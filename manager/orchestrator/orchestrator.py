@@ -41,6 +41,8 @@ from manager.orchestrator import (
     task_watch,
     unavailable_nodes,
     update,
+    update_failures,
+    update_steps,
 )
 from manager.orchestrator.dependency_index import DependencyIndex
 from manager.orchestrator.front_trials import HasFront, skip_trials
@@ -536,14 +538,14 @@ def _plan(
         is_unplaced = all(map(is_unassigned, filter(should_run, task_plan.tasks())))
         lacks_node = bool(unavailable_nodes.eligible_if_available(view, context.service.spec))
         context = dataclasses.replace(context, is_unplaced=is_unplaced, lacks_node=lacks_node)
-    judged = update.apply_failure_action(
+    judged = update_failures.apply_failure_action(
         context, task_plan, functools.partial(check_rollback, view, context.service)
     )
     if judged != context.service:
         context = _with_earlier_spec(context_with_service(context, write(judged)), view)
     _close_outdated_waiters(context, task_plan)
     mode.plan_tasks(context, task_plan, view)
-    service = update.advance(context, task_plan, lambda key: mode.can_fill_slot(context, key))
+    service = update_steps.advance(context, task_plan, lambda key: mode.can_fill_slot(context, key))
     _release(context, task_plan)
     context = context_with_service(context, service)
     restart.start_delayed_tasks(context, task_plan, start_first=update.is_start_first(service))

@@ -17,7 +17,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.reason_codes import NODE_WAITS
 from manager.control.chunked_iteration import STEP, by_age, for_each_in_chunks
-from manager.orchestrator import node_waits, restart, update
+from manager.orchestrator import node_waits, restart, update, update_slots
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
@@ -66,7 +66,7 @@ class SlotTracker:
             if not slot.active and not restart.has_exhausted_restarts(context, slot)
         }
         if self._updates:
-            self._waiting = dict.fromkeys(update.pending_slots(context, slots.values()))
+            self._waiting = dict.fromkeys(update_slots.pending_slots(context, slots.values()))
 
     @classmethod
     def from_tasks(
@@ -194,7 +194,7 @@ class SlotTracker:
             if len(found) == most:
                 break
             tasks = _tasks(view, context, key)
-            if tasks and update.needs_replacement(context, tasks):
+            if tasks and update_slots.needs_replacement(context, tasks):
                 found.append(key)
                 # This slot may have to wait for its node, which must not hold up the others.
                 if node_waits.find_lost_task(context, Slot(key, tuple(tasks))):
@@ -224,7 +224,7 @@ class SlotTracker:
         for key, slot in task_plan.slots().items():
             if needs_recheck(context, slot):
                 self._moving[key] = task_plan.wake_at
-                if self._updates and update.waits_for_nodes(context, slot):
+                if self._updates and update_slots.waits_for_nodes(context, slot):
                     self._busy.add(key)
             else:
                 self._moving.pop(key, None)
@@ -244,7 +244,7 @@ def needs_recheck(context: ServiceContext, slot: Slot) -> bool:
         or (task.node_id and node_is_drained(context.node(task.node_id)))
     ):
         return True
-    return update.is_in_progress(context.service) and update.is_updating_slot(context, slot)
+    return update.is_in_progress(context.service) and update_slots.is_updating_slot(context, slot)
 
 
 def _rests(context: ServiceContext, slot: Slot) -> bool:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from common.model.service import Service
 from common.model.task import TaskState
-from manager.orchestrator import update
+from manager.orchestrator import update, update_steps
 from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan, has_completed, should_run
 
 
@@ -27,4 +27,4 @@ def plan_stop(context: ServiceContext, task_plan: TaskPlan) -> Service:
     if is_needed or not update.is_in_progress(context.service):
         return context.service
     # An update that has no task left to replace is complete.
-    return update.advance(context, task_plan, updatable=lambda _: False)
+    return update_steps.advance(context, task_plan, updatable=lambda _: False)

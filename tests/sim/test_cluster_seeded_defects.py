@@ -12,7 +12,7 @@ from common.model.service import ReplicatedJob, ServiceMode
 from common.model.task import Task, TaskState
 from manager.allocator import allocations, allocator
 from manager.allocator.id_pool import IdPool
-from manager.orchestrator import jobs, orchestrator, update
+from manager.orchestrator import jobs, orchestrator, update_steps
 from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan
 from manager.orchestrator.slot_tracker import SlotTracker
 from manager.orchestrator.task_reaper import Reaper
@@ -27,7 +27,7 @@ SEEDS = 12  # random runs for each defect; most are found by the first or second
 
 
 def updates_take_all_at_once(patch: Patch) -> None:
-    patch.setattr(update, "_is_busy", lambda *_: False)
+    patch.setattr(update_steps, "is_busy", lambda *_: False)
 
 
 def jobs_run_all_at_once(patch: Patch) -> None:

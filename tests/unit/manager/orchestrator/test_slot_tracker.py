@@ -9,7 +9,7 @@ import pytest
 from common.model.node import Availability, Node, NodeState
 from common.model.service import UpdateConfig
 from common.model.task import SECOND, Task, TaskState
-from manager.orchestrator import orchestrator, update
+from manager.orchestrator import orchestrator, update_steps
 from manager.store.store import View
 from tests.support.fakes.fake_agents import image_of, running
 from tests.unit.manager.orchestrator.conftest import World
@@ -58,13 +58,13 @@ async def test_a_pass_leaves_out_the_slots_that_only_wait_for_their_nodes(
     uneven(world, 0)
     service = await world.create(replicas=120, update=UpdateConfig(parallelism=30))
     await world.all_running(service, 120)
-    sizes, advance = [], update.advance
+    sizes, advance = [], update_steps.advance
 
     def counted(context, task_plan, updatable):
         sizes.extend([len(task_plan.slots())] * task_plan.is_partial)
         return advance(context, task_plan, updatable)
 
-    monkeypatch.setattr(update, "advance", counted)
+    monkeypatch.setattr(update_steps, "advance", counted)
     await world.update(service, image="web:2")
     await world.state(service, "completed")
     assert sorted(sizes)[len(sizes) // 2] <= 4
@@ -73,13 +73,13 @@ async def test_a_pass_leaves_out_the_slots_that_only_wait_for_their_nodes(
 async def test_the_work_for_each_task_does_not_grow_with_the_parallelism(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    looks, runs = collections.Counter(), update._runs
+    looks, runs = collections.Counter(), update_steps.has_running_task
 
     def counted(context, slot):
         looks[context.service.spec.name] += 1
         return runs(context, slot)
 
-    monkeypatch.setattr(update, "_runs", counted)
+    monkeypatch.setattr(update_steps, "has_running_task", counted)
     for name, parallelism in (("few", 6), ("many", 60)):
         service = await world.create(
             name, replicas=120, update=UpdateConfig(parallelism=parallelism)
@@ -131,7 +131,7 @@ async def test_an_update_whose_tasks_find_no_node_keeps_one_reason(
     config = UpdateConfig(order=order, monitor=SECOND // 2)
     service = await full_world.create(replicas=orchestrator.LARGE, update=config)
     await full_world.all_running(service, orchestrator.LARGE)
-    reasons, advance = [], update.advance
+    reasons, advance = [], update_steps.advance
 
     def recorded(context, task_plan, updatable):
         result = advance(context, task_plan, updatable)
@@ -143,7 +143,7 @@ async def test_an_update_whose_tasks_find_no_node_keeps_one_reason(
     for node in full_world.store.view().find(Node):
         await full_world.node(node.id, availability=Availability.DRAIN)
     await asyncio.sleep(0.1)
-    monkeypatch.setattr(update, "advance", recorded)
+    monkeypatch.setattr(update_steps, "advance", recorded)
     await full_world.update(service, image="web:2")
     await asyncio.sleep(60)
     assert len(reasons) == len(set(reasons))

@@ -1,0 +1,128 @@
+"""Pauses an update, or rolls it back, if too many of its tasks have failed. Does no I/O."""
+
+import datetime as dt
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from common.errors import ShoalError
+from common.model.service import Service, ServiceSpec, UpdateStatus
+from common.model.task import Task
+from common.reason_codes import (
+    START_FAILED,
+    Cause,
+    Reason,
+)
+from manager.orchestrator import (
+    tight_updates,
+)
+from manager.orchestrator.reconcile_state import (
+    ServiceContext,
+    TaskPlan,
+    has_exited,
+    should_run,
+)
+from manager.orchestrator.update import (
+    is_in_progress,
+    rules_of,
+    state_of,
+    with_status,
+)
+from manager.orchestrator.update_slots import (
+    failed_task,
+    progress_limit,
+)
+from manager.specs.revisions import (
+    FAILED_UPDATE,
+    rollback_spec,
+    with_new_revision,
+)
+
+
+def apply_failure_action(
+    context: ServiceContext, task_plan: TaskPlan, check: Callable[[ServiceSpec], None]
+) -> Service:
+    """Return the service, with its update paused or rolled back if too many tasks failed.
+
+    The update policy can also say that the update continues. A failed rebalancing ends, and the
+    remaining tasks stay on their nodes. `check` raises ShoalError if the previous spec cannot run
+    any more. In this case, the update is paused instead of rolled back.
+    """
+    service = context.service
+    if not is_in_progress(service):
+        return service
+    slots = task_plan.slots()
+    failures = [task for slot in slots.values() if (task := failed_task(context, slot)) is not None]
+    rules = rules_of(service)
+    if not failures:
+        return service
+    rejected = [task for task in failures if task.front_error]
+    reason = _reason((rejected or failures)[-1])
+    action = rules.failure_action
+    if state_of(service) == "updating" and tight_updates.has_stopped_old_task(context, slots):
+        action = "rollback"
+        reason = f"{reason}; {tight_updates.STOPPED_FIRST}"
+    elif not rejected and len(failures) / task_plan.slot_count <= rules.max_failure_ratio:
+        return service
+    if service.update_status is not None and service.update_status.rebalancing:
+        return _end_rebalancing(context, task_plan, reason)
+    match action:
+        case "continue":
+            return service
+        case "rollback" if state_of(service) == "updating" and (before := service.previous_spec):
+            try:
+                check(before)
+            except ShoalError as error:
+                message = f"update paused due to {reason}; it cannot be rolled back: {error}"
+                return with_status(service, "paused", Cause(Reason.TASK_FAILED, message))
+            return _roll_back(context, before, reason)
+        case _:
+            rolling_back = state_of(service) == "rollback_started"
+            state = "rollback_paused" if rolling_back else "paused"
+            what = "rollback" if rolling_back else "update"
+            message = f"{what} paused due to {reason}"
+            return with_status(service, state, Cause(Reason.TASK_FAILED, message))
+
+
+def _reason(task: Task) -> str:
+    """Return why the update failed. If `task` has ended, the text begins with Docker's words."""
+    if task.front_error:
+        return f"task {task.id}: {task.front_error}"
+    if has_exited(task):
+        text = f"failure or early termination of task {task.id}"
+    elif task.status.reason in START_FAILED:
+        text = f"task {task.id}"
+    else:
+        minutes = progress_limit(task) // dt.timedelta(minutes=1)
+        text = f"task {task.id}, which did not run within {minutes} minutes"
+    detail = task.status.plain_error or ("" if has_exited(task) else task.status.message)
+    return f"{text}: {detail}" if detail else text
+
+
+def _roll_back(context: ServiceContext, before: ServiceSpec, reason: str) -> Service:
+    """Return the service with its previous spec. A failed rollback is not rolled back again."""
+    spec = rollback_spec(context.service, before)
+    return replace(
+        with_new_revision(context.service, spec, FAILED_UPDATE, context.now),
+        previous_spec=None,
+        previous_spec_version=None,
+        update_status=UpdateStatus(
+            state="rollback_started",
+            started_at=context.now,
+            message=f"update rolled back due to {reason}",
+            reason_code=Reason.TASK_FAILED.value,
+        ),
+    )
+
+
+def _end_rebalancing(context: ServiceContext, task_plan: TaskPlan, reason: str) -> Service:
+    """End the rebalancing of a service. Tasks that have not moved yet stay on their nodes."""
+    for task in task_plan.tasks():
+        if task.leaving and should_run(task):
+            task_plan.put(replace(task, leaving=False))
+    return with_status(
+        context.service,
+        "completed",
+        Cause(Reason.REBALANCING_FAILED, f"rebalancing ended early due to {reason}"),
+        completed_at=context.now,
+    )

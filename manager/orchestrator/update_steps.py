@@ -1,0 +1,397 @@
+"""Replaces the tasks of a service by tasks with its current spec, a few slots at a time.
+
+Replacing all tasks at once would interrupt the service, and a faulty spec would leave nothing that
+works. So an update replaces only `parallelism` slots at a time and watches the new tasks. If too
+many fail, it can pause or roll back while the other slots still serve. This may take longer than
+one leader stays in office.
+"""
+
+import dataclasses
+from collections.abc import Callable, Iterable
+
+from msgspec.structs import replace
+
+from common.model.node import NodeState
+from common.model.service import Service, UpdateStatus
+from common.model.task import Task, TaskState
+from common.reason_codes import (
+    NO_CAUSE,
+    Cause,
+    Reason,
+)
+from manager.orchestrator import (
+    front_trials,
+    group_turns,
+    node_waits,
+    task_watch,
+    tight_updates,
+)
+from manager.orchestrator.reconcile_state import (
+    ServiceContext,
+    Slot,
+    SlotKey,
+    TaskPlan,
+    add_task,
+    fill_slot,
+    is_on_down_node,
+    is_unassigned,
+)
+from manager.orchestrator.update import (
+    ROLLBACK_STATES,
+    is_in_progress,
+    is_paused,
+    is_rolling_back,
+    is_start_first,
+    parallelism,
+    rules_of,
+    started_at,
+    state_of,
+    with_status,
+    with_wait_reason,
+)
+from manager.orchestrator.update_slots import (
+    failed_task,
+    has_running_task,
+    is_busy,
+    is_outdated,
+    is_set_aside,
+    needs_update,
+    updated_tasks,
+    waits_for_nodes,
+)
+from manager.specs import defaults, update_order
+from manager.specs.revisions import (
+    current_revision,
+)
+
+
+def advance(
+    context: ServiceContext, task_plan: TaskPlan, updatable: Callable[[SlotKey], bool]
+) -> Service:
+    """Plan the next step of the update. Return the service with its new update status."""
+    service = context.service
+    front_trials.plan_trials(context, task_plan)
+    if is_paused(service):
+        _take_back_unstarted(context, task_plan)
+    held = _close_surplus(context, task_plan)
+    if is_paused(service):
+        _stop_held_back(context, task_plan)
+        return service
+    slots = [slot for key, slot in task_plan.slots().items() if updatable(key)]
+    slots = _leave_out_lost(context, task_plan, slots)
+    waiting = [slot for slot in slots if needs_update(context, slot)]
+    if waiting and not is_in_progress(service):
+        service = _start(context, waiting)
+        context = dataclasses.replace(context, service=service)
+    if not is_in_progress(service):
+        return service
+    tight_updates.let_one_stop_first(context, task_plan)
+    since = started_at(service)
+    # A node that a new leader has not heard from gets no task yet, but is not done either.
+    unheard = [slot for key, slot in task_plan.slots().items() if _is_unheard(context, key)]
+    slots += unheard
+    busy = [slot for slot in slots if is_busy(context, task_plan, slot, since)]
+    rules = rules_of(service)
+    taken = len(busy) + task_plan.busy_elsewhere - _count_handed_over(context, busy)
+    free = len(waiting) if not rules.parallelism else max(rules.parallelism - taken, 0)
+    waits = context.update_waits_for if waiting else NO_CAUSE
+    unplaced = tight_updates.placement_wait(context, task_plan, busy)
+    if not waits:
+        obstacle = _replace_next(context, task_plan, waiting, free)
+        waits = held or unplaced or (_lost_node_wait(context, busy) if taken else obstacle)
+    explained = with_wait_reason(service, waits)
+    if task_plan.is_partial and explained != service:
+        # Only a full pass, which checks all replicas, may change the status message. Otherwise,
+        # partial and full passes could overwrite each other's message in an endless loop.
+        task_plan.needs_full_pass = True
+    else:
+        service = explained
+    if waiting or busy or task_plan.is_partial or any(needs_update(context, s) for s in unheard):
+        return service
+    return _finish(context, task_plan, slots, service)
+
+
+def _count_handed_over(context: ServiceContext, busy: Iterable[Slot]) -> int:
+    """Count the slots on trial that the next batch need not wait for: at most one batch.
+
+    So trials do not slow down a good release. Without a spare node, an old task might have to stop.
+    """
+    rules = rules_of(context.service)
+    if rules.delay or context.lacks_node:
+        return 0
+    return min(sum(slot.active[0].is_standby for slot in busy), rules.parallelism)
+
+
+def _replace_next(
+    context: ServiceContext, task_plan: TaskPlan, waiting: list[Slot], free: int
+) -> Cause:
+    """Begin to replace `free` of the slots `waiting`. Return why one of them has to wait."""
+    held, guard = NO_CAUSE, _stop_guard(context, task_plan)
+    for slot in sorted(waiting, key=lambda slot: has_running_task(context, slot)):
+        if free <= 0 and not group_turns.is_urgent(context, task_plan, slot):
+            continue
+        start_first = is_start_first(context.service)
+        obstacle = group_turns.update_obstacle(context, task_plan, slot)
+        if not (obstacle or start_first):
+            obstacle = guard.obstacle(slot)
+        if obstacle:
+            held = held or obstacle
+            continue
+        _replace(context, task_plan, slot, start_first=start_first)
+        free -= 1
+    return held
+
+
+def _stop_guard(context: ServiceContext, task_plan: TaskPlan) -> node_waits.StopGuard:
+    service = context.service
+    is_rolling = 0 < parallelism(service) < defaults.replicas(service.spec)
+    # The rollback of a stack is an ordinary update, apart from its cause.
+    is_rollback = is_rolling_back(service) or current_revision(service).cause == "rollback"
+    return node_waits.StopGuard(context, task_plan, is_rolling=is_rolling, is_rollback=is_rollback)
+
+
+def _leave_out_lost(context: ServiceContext, task_plan: TaskPlan, slots: list[Slot]) -> list[Slot]:
+    """Return `slots` without those that are set aside, unless no other one can try the spec."""
+    others = []
+    for slot in slots:
+        if not is_set_aside(context, slot):
+            others.append(slot)
+        elif not context.update_waits_for:
+            _renew_held_task(context, task_plan, slot)
+    if task_plan.is_partial or any(slot.active for slot in others):
+        return others
+    return [task_plan.slots()[slot.key] for slot in slots]
+
+
+def _renew_held_task(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> None:
+    """Give up a successor from an earlier update, or it would start when the loss grace ends."""
+    for task in slot.active:
+        if task.desired_state is TaskState.READY and is_outdated(context, task):
+            task_plan.set_desired_state(task, TaskState.SHUTDOWN)
+    rest = task_plan.slots()[slot.key]
+    if not rest.active:
+        fill_slot(context, task_plan, slot.key, rest)
+
+
+def _lost_node_wait(context: ServiceContext, busy: Iterable[Slot]) -> Cause:
+    """Return why the update waits for a node that went down while its task was replaced."""
+    for slot in () if is_start_first(context.service) else busy:
+        successors = (task for task in slot.active if is_on_down_node(context, task))
+        if lost := node_waits.find_lost_task(context, slot) or next(successors, None):
+            return node_waits.down_node_cause(context, lost)
+    return NO_CAUSE
+
+
+def _is_unheard(context: ServiceContext, key: SlotKey) -> bool:
+    """Whether `key` is the slot of a global service on a node whose state is unknown."""
+    node = context.node(key) if isinstance(key, str) else None
+    return node is not None and node.status.state is NodeState.UNKNOWN
+
+
+def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> Cause:
+    """Stop tasks in slots that have more than one task. Return why a stop waits for a node.
+
+    With start-first, the old task is stopped when the new one runs. Otherwise, the old task is
+    stopped when a node has prepared the new one, or when no node is found for the new one. If a
+    node rejects the new task, the old one continues. If there are several new tasks, only the one
+    in the most advanced state is kept.
+    """
+    stop_first = not is_start_first(context.service)
+    gaps = _Gaps(context, task_plan)
+    held, guard = NO_CAUSE, _stop_guard(context, task_plan)
+    for slot in task_plan.slots().values():
+        if len(slot.active) < 2 or not (clean := updated_tasks(context, slot)):
+            continue
+        if front_trials.is_on_trial(slot):
+            continue
+        best = max(clean, key=lambda task: (task.status.state, task.created_at, task.id))
+        is_tight = best.stops_first and not is_paused(context.service)
+        yields = stop_first or is_tight or tight_updates.must_make_room(context, task_plan, best)
+        replaces = best.status.state is TaskState.RUNNING or (
+            yields and _is_prepared(context, best) and not gaps.is_out_of_turn(slot)
+        )
+        surplus = [task for task in (slot.active if replaces else clean) if task is not best]
+        is_gap = best.status.state is not TaskState.RUNNING
+        is_lost = stop_first and is_on_down_node(context, best)
+        if is_gap and group_turns.stop_obstacle(context, task_plan, surplus):
+            surplus = clean  # the update begins again when the group can spare the member
+        elif is_gap and (replaces or is_lost) and (obstacle := guard.obstacle(slot)):
+            held = held or obstacle
+            # A loss grace may outlast the time that the new task has for its start.
+            begins_again = stop_first and obstacle.reason is Reason.NODE_DOWN
+            surplus = [task for task in clean if begins_again or task is not best]
+        if node_waits.is_stranded(context, best) and context.capacity(best.slot) > 0:
+            # Keep the old task, and stop the new one, so that another node gets its replacement.
+            surplus = clean
+        for task in surplus:
+            task_plan.set_desired_state(task, TaskState.SHUTDOWN)
+        gaps.record(task_plan.slots()[slot.key])
+    return held
+
+
+def _take_back_unstarted(context: ServiceContext, task_plan: TaskPlan) -> None:
+    """Give up the new tasks that have not started, in slots where the update has not failed.
+
+    A task may crash just after the update has gone on to the next slot, which keeps its old task.
+    """
+    for slot in task_plan.slots().values():
+        if (
+            len(slot.active) < 2
+            or not has_running_task(context, slot)
+            or failed_task(context, slot) is not None
+        ):
+            continue
+        clean = updated_tasks(context, slot)
+        if all(task.status.state < TaskState.STARTING for task in clean):
+            for task in clean:
+                task_plan.set_desired_state(task, TaskState.SHUTDOWN)
+
+
+def _stop_held_back(context: ServiceContext, task_plan: TaskPlan) -> None:
+    """Stop new tasks that have failed their status check, where the old task still serves.
+
+    Otherwise they would take over unattended, as after a reboot, with nothing to compare them to.
+    Nor is a task tried again beside the old one if it has taken the last memory of its node.
+    """
+    for slot in task_plan.slots().values():
+        tried = (task for task in slot.tasks if task.created_at >= started_at(context.service))
+        is_full = any(tight_updates.is_crowded_out(task, slot.active) for task in tried)
+        for task in slot.active:
+            is_retry = is_full and task.status.state < TaskState.STARTING
+            is_held = is_retry or task.status.reason is Reason.BAD_RESPONSE
+            if is_held and has_running_task(context, slot) and not is_outdated(context, task):
+                task_plan.set_desired_state(task, TaskState.SHUTDOWN)
+
+
+class _Gaps:
+    """Counts, at most once in a pass, the slots in which the update has stopped the old task."""
+
+    def __init__(self, context: ServiceContext, task_plan: TaskPlan) -> None:
+        self._context = context
+        self._task_plan = task_plan
+        self._count: int | None = None
+
+    def is_out_of_turn(self, slot: Slot) -> bool:
+        """Whether stopping the old task of `slot` would take more replicas down than allowed.
+
+        That happens if the update has skipped the slot, and its node comes back.
+        """
+        context = self._context
+        most = parallelism(context.service)
+        if context.group or not (
+            most and is_in_progress(context.service) and has_running_task(context, slot)
+        ):
+            return False
+        if self._count is None:
+            self._count = sum(map(self._is_gap, self._task_plan.slots().values()))
+        return self._count >= most
+
+    def record(self, slot: Slot) -> None:
+        """Count `slot`, which has had several active tasks until now."""
+        if self._count is not None:
+            self._count += self._is_gap(slot)
+
+    def _is_gap(self, slot: Slot) -> bool:
+        is_replaced = len(slot.tasks) > 1 and len(slot.active) == 1
+        context = self._context
+        return (
+            is_replaced and not has_running_task(context, slot) and waits_for_nodes(context, slot)
+        )
+
+
+def _is_prepared(context: ServiceContext, task: Task) -> bool:
+    """Whether `task` can continue only after the old task of its slot has stopped.
+
+    This is the case if a node has prepared `task`. It is also the case if no node was found for
+    `task`, because the old task may be using the resources. Only its error shows this, not its age:
+    a new leader places nothing while it waits for the nodes.
+    """
+    if not is_unassigned(task):
+        return TaskState.READY <= task.status.state <= TaskState.RUNNING
+    if is_paused(context.service):
+        return False  # a task that works does not make room for a spec that has failed
+    if task.status.state is TaskState.NEW:  # the old task may have the address that it lacks
+        return bool(task.status.err) and not task.waits_for
+    # Stopping the old task does not make the home of its volumes take the new one, and gives no
+    # node a plugin or a right.
+    return task.status.reason in (Reason.NO_ROOM, Reason.PREDECESSOR_STOPPING)
+
+
+def _replace(
+    context: ServiceContext, task_plan: TaskPlan, slot: Slot, *, start_first: bool
+) -> None:
+    kept = _serving(slot)
+    for task in slot.active:
+        if task not in kept:
+            task_plan.set_desired_state(task, TaskState.SHUTDOWN)
+    if kept:
+        at_once = start_first and not update_order.awaits_volume_check(context.service)
+        add_task(context, task_plan, slot.key, TaskState.RUNNING if at_once else TaskState.READY)
+    else:
+        fill_slot(context, task_plan, slot.key, task_plan.slots()[slot.key])
+
+
+def _serving(slot: Slot) -> list[Task]:
+    """Return the old tasks of `slot` to keep until the new one runs, or is prepared.
+
+    These are the running tasks. If no task is running, these are the starting tasks. A task without
+    a node is not kept, because it would compete with the new task for a node.
+    """
+    running = [task for task in slot.active if task.status.state is TaskState.RUNNING]
+    return running or [task for task in slot.active if not is_unassigned(task)]
+
+
+def _finish(
+    context: ServiceContext, task_plan: TaskPlan, slots: list[Slot], service: Service
+) -> Service:
+    """Complete the update, or request another pass for when its new tasks have been watched."""
+    since = started_at(service)
+    monitor = rules_of(service).monitor
+    ends = [
+        task_watch.watch_end(service, task, slot.tasks, monitor, context.now)
+        for slot in slots
+        for task in updated_tasks(context, slot)
+        if task.created_at >= since and task.status.state is TaskState.RUNNING
+    ]
+    if any(ends):
+        task_plan.schedule_wakeup(max(filter(None, ends)))
+        return service
+    rolled_back = state_of(service) == "rollback_started"
+    return with_status(
+        service,
+        "rollback_completed" if rolled_back else "completed",
+        Cause(text=_completed(service, rolled_back=rolled_back)),
+        completed_at=context.now,
+    )
+
+
+def _completed(service: Service, *, rolled_back: bool) -> str:
+    if rolled_back:
+        return "rollback completed"
+    moved = service.update_status is not None and service.update_status.rebalancing
+    return "rebalancing completed" if moved else "update completed"
+
+
+def _start(context: ServiceContext, waiting: Iterable[Slot]) -> Service:
+    if all(_only_leaves(context, slot) for slot in waiting):
+        status = UpdateStatus(
+            state="updating",
+            started_at=context.now,
+            message="rebalancing: update in progress",
+            rebalancing=True,
+        )
+        return replace(context.service, update_status=status)
+    again = state_of(context.service) in ROLLBACK_STATES
+    status = UpdateStatus(
+        state="rollback_started" if again else "updating",
+        started_at=context.now,
+        message="rollback in progress" if again else "update in progress",
+    )
+    return replace(context.service, update_status=status)
+
+
+def _only_leaves(context: ServiceContext, slot: Slot) -> bool:
+    """Whether the tasks of `slot` only have to move to other nodes, and need no other change."""
+    return bool(slot.active) and not any(
+        is_outdated(context, replace(task, leaving=False)) for task in slot.active
+    )
