@@ -1,7 +1,7 @@
 """Reads, creates, changes and removes services."""
 
 import datetime as dt
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 
 import msgspec
@@ -28,10 +28,7 @@ from common.model.service import (
     UpdateStatus,
 )
 from common.model.stack_run import is_one_off_run
-from common.model.task import (
-    Task,
-    TaskState,
-)
+from common.model.task import Task, TaskState
 from manager.access.authorization import authorize_new_names
 from manager.access.label_permissions import without_sources
 from manager.api import admission, ingress_network, service_warnings, sidecar_checks
@@ -39,7 +36,7 @@ from manager.api.list_filters import Filters, Test, apply_filters, parse_filter_
 from manager.audit.storage import current_author
 from manager.deployments import data_losses, version_changes, volume_claims, volume_renewal
 from manager.deployments.one_off_jobs import check_no_conflicting_run
-from manager.orchestrator import update
+from manager.orchestrator import update, way_back
 from manager.orchestrator.cron_jobs import start_next_run
 from manager.orchestrator.job_time_limit import was_aborted
 from manager.orchestrator.service_conflicts import check_no_conflicts
@@ -370,13 +367,13 @@ def _updated(tx: Tx, service: Service, spec: ServiceSpec, now: dt.datetime) -> S
             return service
         # Clients compare the spec with the previous one to see whether their change had an effect.
         is_undone = state == "rollback_started"  # never go back to the spec that was rolled back
-        previous = service.spec if is_undone else update.rollback_target(service, full)
+        previous = service.spec if is_undone else way_back.rollback_target(service, full)
         status = None if over else service.update_status
         return replace(service, update_status=status, previous_spec=previous)
     changed = revisions.with_new_revision(service, full, "update", now, current_author())
     return replace(
         changed,
-        previous_spec=update.rollback_target(service, full),
+        previous_spec=way_back.rollback_target(service, full),
         update_status=service.update_status if update.keeps_update_status(service, full) else None,
     )
 
@@ -393,7 +390,7 @@ def _rolled_back(tx: Tx, service: Service, to: int | None, now: dt.datetime) -> 
         version_changes.check_service_rollback(tx, stack)
         data_losses.check_service_rollback(tx, service, stack)
     cause = "rollback" if to is None else f"rollback to {to}"
-    changed = revisions.with_new_revision(service, full, cause, now, current_author())
+    changed = revisions.with_restored_revision(service, full, cause, now, current_author())
     changed = replace(changed, previous_spec=service.spec)
     if service.spec.mode.is_job:
         return changed
@@ -430,17 +427,24 @@ def _last_kept(service: Service, *rollbacks: str) -> tuple[Revision, ServiceSpec
     """Return the newest revision that differs from the current one, and that no rollback undid.
 
     `rollbacks` are the causes of the rollbacks that count. A rollback undoes all revisions since
-    the one that it restores: there are several if an update followed a paused one.
+    the one that it restores: there are several if an update followed a paused one. Proven
+    revisions come first.
     """
+    kept = list(_kept_revisions(service, rollbacks))
+    return next((one for one in kept if one[0].proven_at), kept[0] if kept else None)
+
+
+def _kept_revisions(
+    service: Service, rollbacks: Sequence[str]
+) -> Iterator[tuple[Revision, ServiceSpec]]:
     restored: ServiceSpec | None = None
     for revision, stored in revisions.history(service):
         spec = replace(stored, mode=service.spec.mode)
         if restored not in (None, spec):
             continue
         if spec != service.spec:
-            return revision, stored
+            yield revision, stored
         restored = spec if revision.cause in rollbacks else None
-    return None
 
 
 def _first_run(spec: ServiceSpec, now: dt.datetime) -> JobStatus | None:

@@ -20,6 +20,7 @@ from common.model.volume import VolumeHome, VolumeRecord
 from common.model.volume_move_result import VolumeOutcome
 from manager.audit import storage
 from manager.audit.diff import diff_objects
+from manager.specs.revisions import current_revision
 from manager.store.change import Event
 from manager.store.tables import BY_TYPE
 from manager.store.view import Tx, View
@@ -92,7 +93,7 @@ def _record(tx: Tx, caller: Caller, old: Object | None, new: Object | None) -> A
 def _causes(old: Service, new: Service, has_changed: bool) -> Iterator[str]:
     if old.stopped_at != new.stopped_at:
         yield "stopped" if new.stopped_at else "started"
-    if new.revision is not None and new.revision != old.revision:
+    if new.revision is not None and new.revision.number != current_revision(old).number:
         cause = "" if new.revision.cause == "update" else f" ({new.revision.cause})"
         yield sanitize_audit_text(f"Revision: {new.revision.number}{cause}")
     elif not has_changed and old.update_status is not None and new.update_status is None:

@@ -38,7 +38,7 @@ from common.model.service import Service, ServiceSpec
 from common.model.task import Task, TaskState, stack_from_labels
 from common.reason_codes import NO_CAUSE, Cause, Reason
 from manager.control.chunked_iteration import by_age
-from manager.orchestrator import job_time_limit, unavailable_nodes, update
+from manager.orchestrator import job_time_limit, unavailable_nodes, update, way_back
 from manager.orchestrator.reconcile_state import (
     has_completed,
     has_exited,
@@ -225,7 +225,7 @@ def _unversioned(task: Task) -> Task:
 
 def _has_way_back(view: View, service: Service) -> bool:
     """Whether tasks have started with an earlier spec of `service`, and others could do so."""
-    if service.spec.mode.is_job or update.with_previous_spec(service, view) is None:
+    if service.spec.mode.is_job or way_back.with_previous_spec(service, view) is None:
         return False
     if _has_been_stopped(view, service):  # it has no old tasks to keep up
         return False

@@ -7,13 +7,14 @@ from common.model.proxy_network import is_proxy
 from common.model.service import ServiceSpec
 from common.model.task import TaskState
 from manager.orchestrator import restart
+from manager.orchestrator.new_tasks import context_for_slot, fill_slot
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     SlotKey,
     TaskPlan,
-    fill_slot,
     has_completed,
     has_exited,
+    is_outdated,
     must_evict,
     should_run,
 )
@@ -81,11 +82,8 @@ def plan_missing_tasks(context: ServiceContext, task_plan: TaskPlan, nodes: Iter
         if slot is not None and (slot.active or restart.has_exhausted_restarts(context, slot)):
             continue
         if accepts_new_task(context.service.spec, node):
-            # The spec of a paused update is not tried again on a node where it has failed.
+            # The spec of an update is not tried again on a node where it has failed.
             tasks = slot.tasks if slot is not None else ()
-            failed = any(
-                has_exited(task) and context.for_replacement(task) is context for task in tasks
-            )
-            fill_slot(
-                context.for_replacement(None) if failed else context, task_plan, node.id, slot
-            )
+            failed = any(has_exited(task) and not is_outdated(context, task) for task in tasks)
+            chosen = context_for_slot(context, slot, None) if failed else context
+            fill_slot(chosen, task_plan, node.id, slot)

@@ -17,13 +17,7 @@ from common.model.service import Service
 from common.model.sidecars import owner_key
 from common.model.task import Task, TaskState
 from common.reason_codes import Reason
-from manager.orchestrator import (
-    dependencies,
-    group_turns,
-    node_waits,
-    restart,
-    update_slots,
-)
+from manager.orchestrator import dependencies, group_turns, node_waits, restart
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
@@ -31,6 +25,7 @@ from manager.orchestrator.reconcile_state import (
     eviction_time,
     has_writable_mount,
     is_on_down_node,
+    is_outdated,
     is_unassigned,
     node_is_down,
     node_is_drained,
@@ -61,7 +56,7 @@ def defer_task_stops(
     if not tasks:
         yield context
         return
-    if dependencies.runs_to_completion(view, service) or _begins_update(context, task_plan):
+    if dependencies.runs_to_completion(view, service):
         yield dataclasses.replace(context, spared=frozenset(task.id for task in tasks))
         return
     if context.group is not None:  # a member never runs twice: the others serve meanwhile
@@ -90,9 +85,9 @@ def defer_task_stops(
 def _as_lost(context: ServiceContext, slot: Slot, task: Task) -> Task:
     """Return `task` as if it had been lost with its node."""
     lost = replace(task, status=replace(task.status, state=TaskState.ORPHANED))
-    # During a paused update, an active lost task brings back its spec. That must happen only once.
+    # During an update, an active lost task brings back its spec. That must happen only once.
     later = (one for one in slot.tasks if one.created_at > task.created_at)
-    if any(context.for_replacement(one) is context.before for one in later):
+    if context.before and any(is_outdated(context, one) for one in later):
         return replace(lost, desired_state=TaskState.SHUTDOWN, updated_at=context.now)
     return lost
 
@@ -110,16 +105,6 @@ def _is_draining(context: ServiceContext, task_plan: TaskPlan, node: Node | None
         task_plan.schedule_wakeup(min(until, eviction))
         return True
     return not node_is_down(node)
-
-
-def _begins_update(context: ServiceContext, task_plan: TaskPlan) -> bool:
-    """Whether this pass begins an update. Without one, nothing would watch the new spec fail."""
-    service = context.service
-    if service.spec.mode.replicated is None or service.update_status is not None:
-        return False
-    if begins := update_slots.needs_replacement(context, task_plan.tasks()):
-        task_plan.schedule_wakeup(context.now + _RECHECK)
-    return begins
 
 
 def _may_keep_serving(view: View, service: Service, task: Task) -> bool:

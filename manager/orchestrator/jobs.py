@@ -29,12 +29,12 @@ from manager.orchestrator.global_services import (
     can_fill_slot,
     stop_ineligible_tasks,
 )
+from manager.orchestrator.new_tasks import fill_slot
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
     SlotKey,
     TaskPlan,
-    fill_slot,
     has_completed,
     has_exited,
     should_run,

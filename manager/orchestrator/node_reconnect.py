@@ -15,6 +15,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.model.volume import ClusterVolume
 from manager.control.chunked_iteration import by_age
+from manager.orchestrator import update
 from manager.orchestrator.jobs import current_iteration
 from manager.orchestrator.reconcile_state import (
     has_exited,
@@ -23,7 +24,7 @@ from manager.orchestrator.reconcile_state import (
     slot_key,
     target_task_state,
 )
-from manager.orchestrator.update import with_spec_before_pause
+from manager.orchestrator.way_back import before_update
 from manager.specs import constraint
 from manager.specs.local_volumes import has_local_data
 from manager.specs.outdated_tasks import constraints, is_task_outdated
@@ -51,9 +52,9 @@ def keep_unreplaced_tasks(tx: Tx, node: Node) -> None:
         if tx.is_full:
             return
         service = tx.get(Service, task.service_id)
-        if service is None or not _is_wanted(tx, service, task, node):
-            continue
         successors = _successors(tx, task, since)
+        if service is None or not _is_wanted(tx, service, task, node, successors):
+            continue
         # A task of a global service has no successor. In other services, the slot is then unused.
         if (successors or not task.slot) and all(_gives_way(s, task, node) for s in successors):
             for successor in successors:
@@ -93,7 +94,9 @@ def _has_given_up_files(view: View, service: Service, task: Task) -> bool:
     )
 
 
-def _is_wanted(view: View, service: Service, task: Task, node: Node) -> bool:
+def _is_wanted(
+    view: View, service: Service, task: Task, node: Node, successors: list[Task]
+) -> bool:
     """Whether `task` would still run if its node had never been down."""
     if service.pending_delete or service.volume_move is not None:
         return False
@@ -103,11 +106,13 @@ def _is_wanted(view: View, service: Service, task: Task, node: Node) -> bool:
         return False
     if not all(_is_usable(view.get(ClusterVolume, each.id)) for each in task.volumes):
         return False
+    outdated = [is_task_outdated(service, successor, None) for successor in successors]
+    is_reached = update.is_in_progress(service) and bool(outdated) and not any(outdated)
     return any(
         version is not None
         and not is_task_outdated(version, task, node)
         and constraint.are_satisfied(constraints(version.spec.task_template), node)
-        for version in (service, with_spec_before_pause(service, view))
+        for version in (service, None if is_reached else before_update(service, view))
     )
 
 

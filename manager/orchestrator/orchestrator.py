@@ -2,12 +2,13 @@
 
 One pass makes all of these decisions about a service, because each depends on the others:
 
-1. whether the service's update has failed
+1. whether an update begins, or has failed
 2. which tasks to replace, because they ended or lost their node
 3. which slots to fill or to empty
 4. the next step of the update
 5. which waiting tasks may start
 6. which tasks of a drained node have a successor, and can stop
+7. whether the current revision has worked
 """
 
 import dataclasses
@@ -34,6 +35,7 @@ from manager.orchestrator import (
     kept_volumes,
     lasting_hostname,
     partitioned_nodes,
+    proofs,
     restart,
     sidecar_tasks,
     stop_order,
@@ -43,6 +45,7 @@ from manager.orchestrator import (
     update,
     update_failures,
     update_steps,
+    way_back,
 )
 from manager.orchestrator.dependency_index import DependencyIndex
 from manager.orchestrator.front_trials import HasFront, skip_trials
@@ -72,6 +75,7 @@ from manager.orchestrator.slot_tracker import (
 from manager.queries import group_majority
 from manager.scheduler.stack_rules import StackRules
 from manager.specs.outdated_tasks import is_task_outdated
+from manager.store.node_version_checks import cluster_supports
 from manager.store.store import Event, Tx, View
 
 # Maximum number of services per pass. More services would need a large Raft entry, and block the
@@ -304,6 +308,7 @@ class Orchestrator:
             ran=self._ran.get(service.id, {}),
             waits_for=Cause(waits.tasks_reason, waits.tasks),
             update_waits_for=Cause(waits.update_reason, waits.update),
+            holds_spec=waits.holds_spec,
             has_front=functools.partial(self._has_front, view),
             stop_held_until=stop_order.held_until(
                 view, service, self._dependency_index.by_name, now
@@ -313,7 +318,7 @@ class Orchestrator:
             peers = (peer for peer in group.services if peer.id != service.id)
             peer_tasks = group_majority.group_tasks(view, peers)
             context = dataclasses.replace(context, group=group, peer_tasks=peer_tasks)
-        return _with_earlier_spec(context, view, is_held=waits.holds_spec)
+        return way_back.with_way_back(context, view)
 
     def _check_all_slots(self, tx: Tx, context: ServiceContext) -> dt.datetime | None:
         """Check all tasks of a service, and write the changes that fit into one Raft entry.
@@ -506,20 +511,56 @@ def plan_service(
     `write` stores a changed service, and returns it with its new version number. New tasks contain
     this number.
     """
-    if context.service.stopped_at is not None and not context.service.pending_delete:
-        return stopped_services.plan_stop(context, task_plan)
-    if (following := sidecar_tasks.follow_owner(context, task_plan, view)) is not None:
-        return _plan(following, task_plan, view, write)
-    with graceful_drain.defer_task_stops(context, task_plan, view) as inner:
-        return _plan(inner, task_plan, view, write)
-
-
-def _plan(
-    context: ServiceContext, task_plan: TaskPlan, view: View, write: Callable[[Service], Service]
-) -> Service:
-    if context.service.pending_delete:
+    service = context.service
+    if service.pending_delete:
         stop_order.end_tasks(context, task_plan, TaskState.REMOVE)
-        return context.service
+        return service
+    if service.stopped_at is not None:
+        return stopped_services.plan_stop(context, task_plan)
+    has_proofs = not service.spec.mode.is_job and cluster_supports(view, "proven_revisions")
+    if not service.spec.mode.is_job:
+        context = _judge_update(context, task_plan, view, write, has_proofs=has_proofs)
+    if (following := sidecar_tasks.follow_owner(context, task_plan, view)) is not None:
+        service = _plan(following, task_plan, view)
+    else:
+        with graceful_drain.defer_task_stops(context, task_plan, view) as inner:
+            service = _plan(inner, task_plan, view)
+    if not has_proofs:
+        return service
+    return proofs.with_current_proof(context_with_service(context, service), task_plan)
+
+
+def _judge_update(
+    context: ServiceContext,
+    task_plan: TaskPlan,
+    view: View,
+    write: Callable[[Service], Service],
+    *,
+    has_proofs: bool,
+) -> ServiceContext:
+    """Return `context` with the update begun, paused or rolled back, as its tasks require."""
+    stored = context.service
+    updatable = functools.partial(MODES[stored.spec.mode.name].can_fill_slot, context)
+    context = context_with_service(context, update_steps.begin(context, task_plan, updatable))
+    if update.is_in_progress(context.service) and not task_plan.is_partial:
+        is_unplaced = all(map(is_unassigned, filter(should_run, task_plan.tasks())))
+        lacks_node = bool(unavailable_nodes.eligible_if_available(view, stored.spec))
+        context = dataclasses.replace(context, is_unplaced=is_unplaced, lacks_node=lacks_node)
+    if has_proofs:
+        context = context_with_service(context, proofs.without_refuted_proof(context, task_plan))
+        context = context_with_service(context, proofs.with_earlier_proof(context, task_plan))
+    judged = update_failures.apply_failure_action(
+        context, task_plan, functools.partial(check_rollback, view, context.service)
+    )
+    if judged.spec is not stored.spec:
+        context = dataclasses.replace(context, holds_spec=False)
+        judged = write(judged)
+    if judged is not stored:
+        context = way_back.with_way_back(context_with_service(context, judged), view)
+    return way_back.unless_files_are_touched(context, task_plan)
+
+
+def _plan(context: ServiceContext, task_plan: TaskPlan, view: View) -> Service:
     if spared := partitioned_nodes.tasks_to_keep(context, task_plan, view):
         context = dataclasses.replace(context, spared=context.spared | spared)
     mode = MODES[context.service.spec.mode.name]
@@ -534,15 +575,6 @@ def _plan(
         _release(context, task_plan)
         restart.start_delayed_tasks(context, task_plan, start_first=True)
         return context.service
-    if update.is_in_progress(context.service) and not task_plan.is_partial:
-        is_unplaced = all(map(is_unassigned, filter(should_run, task_plan.tasks())))
-        lacks_node = bool(unavailable_nodes.eligible_if_available(view, context.service.spec))
-        context = dataclasses.replace(context, is_unplaced=is_unplaced, lacks_node=lacks_node)
-    judged = update_failures.apply_failure_action(
-        context, task_plan, functools.partial(check_rollback, view, context.service)
-    )
-    if judged != context.service:
-        context = _with_earlier_spec(context_with_service(context, write(judged)), view)
     _close_outdated_waiters(context, task_plan)
     mode.plan_tasks(context, task_plan, view)
     service = update_steps.advance(context, task_plan, lambda key: mode.can_fill_slot(context, key))
@@ -554,21 +586,10 @@ def _plan(
 
 def _close_outdated_waiters(context: ServiceContext, task_plan: TaskPlan) -> None:
     """Give up tasks that have waited since an earlier spec, or they would start with that one."""
-    for task in task_plan.tasks() if context.before is None else ():
-        if task.waits_for and should_run(task) and is_task_outdated(context.service, task, None):
+    wanted = [each.service for each in (context, context.before) if each is not None]
+    for task in filter(should_run, task_plan.tasks()):
+        if task.waits_for and all(is_task_outdated(service, task, None) for service in wanted):
             task_plan.set_desired_state(task, TaskState.SHUTDOWN)
-
-
-def _with_earlier_spec(
-    context: ServiceContext, view: View, *, is_held: bool = False
-) -> ServiceContext:
-    """Return `context`, with `before` set if the service's update is paused or held."""
-    before = (update.with_previous_spec if is_held else update.with_spec_before_pause)(
-        context.service, view
-    )
-    if before is None:
-        return context
-    return dataclasses.replace(context, before=context_with_service(context, before))
 
 
 def _release(context: ServiceContext, task_plan: TaskPlan) -> None:

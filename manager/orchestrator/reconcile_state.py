@@ -10,19 +10,15 @@ from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from common.model.base import Annotations
 from common.model.cluster import Cluster
 from common.model.extension_labels import LOSS_GRACE
 from common.model.node import Availability, Node, NodeState
 from common.model.proxy_network import is_proxy
 from common.model.service import Service
-from common.model.task import LogDriver, Task, TaskSpec, TaskState, TaskStatus
+from common.model.task import LogDriver, Task, TaskSpec, TaskState
 from common.reason_codes import NO_CAUSE, Cause, Reason
-from common.volumes import anonymous_volumes
-from manager.allocator.allocations import PENDING_MESSAGE, needs_no_allocation
 from manager.control.chunked_iteration import by_age
-from manager.orchestrator.lasting_hostname import name_task
-from manager.specs import defaults, extensions, local_volumes
+from manager.specs import defaults, extensions
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.specs.replication_groups import Group
 
@@ -33,6 +29,9 @@ SilentNodes = Callable[[], Mapping[str, Container[str]]]
 MAX_CLOCK_SKEW = dt.timedelta(minutes=1)  # largest clock difference expected between two leaders
 # Added to the stop grace period, because a task first leaves the load balancers, and then stops.
 STOP_MARGIN = dt.timedelta(seconds=15)
+
+# A restarted task that ends within this time is in a crash loop.
+_SHORT_RUN_S = 60
 
 _ENDED = (TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED)
 
@@ -45,8 +44,9 @@ class ServiceContext:
     - `update_waits_for`: why the update has to wait; empty if it need not wait
     - `ran`: id of an ended task -> time from its last report of the state RUNNING to its end; 0 if
       there was no such report. It has only the tasks whose end this leader has seen
-    - `before`: while an update is paused or waits for a migration, the same data with the service
-      from before the update; None if that spec cannot be used any more
+    - `before`: the same data with the spec from before the update, while slots that the update has
+      not reached get that (`way_back.py`)
+    - `holds_spec`: True if the update waits for a migration, so that its spec must not start
     - `is_unplaced`: True if an update is in progress, and no task that should run has a node
     - `lacks_node`: True if an update is in progress, and a node that suits the service is away
     - `spared`: ids of tasks not evicted for now (`graceful_drain.py`, `partitioned_nodes.py`)
@@ -66,6 +66,7 @@ class ServiceContext:
     waits_for: Cause = NO_CAUSE
     update_waits_for: Cause = NO_CAUSE
     before: "ServiceContext | None" = None
+    holds_spec: bool = False
     is_unplaced: bool = False
     lacks_node: bool = False
     spared: frozenset[str] = frozenset()
@@ -76,18 +77,6 @@ class ServiceContext:
     capacity: Callable[[int], int] = lambda _: 0
     stop_held_until: dt.datetime | None = None
     has_front: Callable[[Service], bool] = lambda _: False
-
-    def for_replacement(self, task: Task | None) -> "ServiceContext":
-        """Return the context for the next task in the slot of `task`.
-
-        If `before` is set, an update is paused, and the new spec is perhaps faulty. So the next
-        task gets the new spec only if `task` has it too. Otherwise, or if `task` is None, the next
-        task gets the spec from before the update.
-        """
-        if self.before is None:
-            return self
-        is_new = task and not is_task_outdated(self.service, task, self.node(task.node_id))
-        return self if is_new else self.before
 
 
 @dataclasses.dataclass(slots=True)
@@ -125,6 +114,7 @@ class TaskPlan:
         self._tasks = {task.id: task for task in sorted(tasks, key=by_age)}
         self._slots: dict[SlotKey, Slot] | None = None
         self.changed: dict[str, Task] = {}
+        self.added: set[str] = set()  # ids of the new tasks
         self.pattern: tuple[ServiceContext, Task] | None = (
             # The context of the last new task, and a task with the fields that all new tasks share.
             None
@@ -158,6 +148,15 @@ class TaskPlan:
         if len(tasks) > 1 and by_age(tasks[-2]) > by_age(task):
             tasks.sort(key=by_age)
         slots[key] = Slot(key, tuple(tasks))
+
+    def discard(self, task: Task) -> None:
+        """Forget `task`, which this plan has added. The caller has to fill its slot again."""
+        del self.changed[task.id], self._tasks[task.id]
+        self.added.remove(task.id)
+        if self._slots is not None:
+            key = slot_key(task)
+            rest = tuple(other for other in self._slots[key].tasks if other.id != task.id)
+            self._slots[key] = Slot(key, rest)
 
     def set_desired_state(self, task: Task, state: TaskState) -> None:
         """Plan to set the desired state of `task` to `state`."""
@@ -221,6 +220,25 @@ def target_task_state(service: Service) -> TaskState:
 def has_exited(task: Task) -> bool:
     """Whether `task` ended by itself: it completed, failed, or its node rejected it."""
     return task.status.state in _ENDED
+
+
+def is_outdated(context: ServiceContext, task: Task) -> bool:
+    return is_task_outdated(context.service, task, context.node(task.node_id))
+
+
+def is_crash_loop(slot: Slot, task: Task, now: dt.datetime) -> bool:
+    """Whether `task` has failed soon after a restart, or follows such a task and is still young."""
+    earlier = (other for other in reversed(slot.tasks) if by_age(other) < by_age(task))
+    last = next((other for other in earlier if other.spec == task.spec), None)
+    if has_exited(task):
+        # If the history is too short to show the predecessor, the restart delay does.
+        is_restart = has_exited(last) if last else task.start_after is not None
+        return is_restart and task.status.ran_s < _SHORT_RUN_S
+    if last is None or not has_exited(last) or not is_crash_loop(slot, last, now):
+        return False
+    if task.status.state is not TaskState.RUNNING:
+        return True
+    return (now - task.status.timestamp).total_seconds() < 2 * last.status.ran_s
 
 
 def is_unassigned(task: Task) -> bool:
@@ -362,91 +380,3 @@ def has_writable_mount(spec: TaskSpec) -> bool:
 def default_log_driver(cluster: Cluster | None) -> LogDriver | None:
     """Return the cluster's default log driver, or None if each node uses its own default."""
     return cluster.spec.task_defaults.log_driver if cluster is not None else None
-
-
-def add_task(
-    context: ServiceContext,
-    task_plan: TaskPlan,
-    key: SlotKey,
-    desired: TaskState,
-    start_after: dt.datetime | None = None,
-) -> Task:
-    """Plan a new task in slot `key`. If `key` is a node id, the task is bound to that node."""
-    if task_plan.pattern is None or task_plan.pattern[0] is not context:
-        task_plan.pattern = context, _pattern(context)
-    task_id = context.new_id()
-    task = replace(
-        task_plan.pattern[1],
-        id=task_id,
-        name=f"{context.service.spec.name}.{key}.{task_id}",
-        slot=key if isinstance(key, int) else 0,
-        node_id=key if isinstance(key, str) else "",
-        desired_state=desired,
-        start_after=start_after,
-    )
-    if context.service.hostname:
-        slot = task_plan.slots().get(key)
-        task = name_task(context.service, task, slot.tasks if slot else ())
-    names = local_volumes.anonymous_names(context.service, task.slot)
-    if names and task.spec.container_spec is not None:
-        container = anonymous_volumes.with_names(task.spec.container_spec, names)
-        task = replace(task, spec=replace(task.spec, container_spec=container))
-    task_plan.put(task)
-    return task
-
-
-def _pattern(context: ServiceContext) -> Task:
-    """Return a task with the fields that all new tasks of the service share."""
-    service = context.service
-    spec = service.spec.task_template
-    if spec.log_driver is None and context.log_driver is not None:
-        spec = replace(spec, log_driver=context.log_driver)
-    # A task that needs no addresses and no new ports starts as PENDING, which saves one write.
-    allocated = not context.waits_for and needs_no_allocation(service)
-    return Task(
-        id="",
-        created_at=context.now,
-        spec=spec,
-        service_id=service.id,
-        service_annotations=Annotations(name=service.spec.name, labels=service.spec.labels),
-        status=TaskStatus(
-            timestamp=context.now,
-            state=TaskState.PENDING if allocated else TaskState.NEW,
-            message=PENDING_MESSAGE if allocated else "created",
-            err=context.waits_for.text,
-            reason_code=context.waits_for.reason.value,
-        ),
-        desired_state=target_task_state(service),
-        spec_version=service.spec_version,
-        job_iteration=service.job_status.job_iteration if service.job_status else None,
-        ports=service.endpoint.ports if allocated else defaults.host_ports(service.spec),
-        waits_for=context.waits_for.text,
-    )
-
-
-def fill_slot(
-    context: ServiceContext, task_plan: TaskPlan, key: SlotKey, slot: Slot | None
-) -> None:
-    """Plan a task for an empty slot. It waits for old tasks of the slot that still run."""
-    tasks = slot.tasks if slot is not None else ()
-    if (served := _stopped_old_task(context, tasks)) is not None:
-        tasks = (served,)
-    context = context.for_replacement(
-        next((task for task in reversed(tasks) if not has_exited(task)), None)
-    )
-    waits = slot is not None and any(not has_stopped(context, slot, task) for task in slot.tasks)
-    task = add_task(
-        context, task_plan, key, TaskState.READY if waits else target_task_state(context.service)
-    )
-    last = next((old for old in reversed(tasks) if old.was_stopped or not has_exited(old)), None)
-    if last is not None and last.was_stopped:
-        is_changed = is_task_outdated(context.service, last, context.node(last.node_id))
-        task_plan.put(replace(task, resumes=not is_changed))
-
-
-def _stopped_old_task(context: ServiceContext, tasks: Sequence[Task]) -> Task | None:
-    """Return the old task that served beside the attempts of a paused update until `stack stop`."""
-    for task in reversed(tasks) if context.before is not None else ():
-        if is_task_outdated(context.service, task, context.node(task.node_id)):
-            return task if task.was_stopped else None
-    return None

@@ -14,12 +14,12 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import TaskState
 from manager.orchestrator import restart
+from manager.orchestrator.new_tasks import fill_slot
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
     SlotKey,
     TaskPlan,
-    fill_slot,
     node_is_down,
 )
 from manager.orchestrator.slot_tracker import refill_slots

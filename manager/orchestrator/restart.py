@@ -11,20 +11,22 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from common.model import proxy_network
-from common.model.task import Task, TaskState
-from manager.orchestrator import job_time_limit
+from common.model.service import ServiceSpec
+from common.model.task import ContainerSpec, Task, TaskState
+from common.reason_codes import Reason
+from manager.orchestrator import job_time_limit, update
+from manager.orchestrator.new_tasks import add_task, context_for_slot, fill_slot
 from manager.orchestrator.reconcile_state import (
     STOP_MARGIN,
     ServiceContext,
     Slot,
     SlotKey,
     TaskPlan,
-    add_task,
-    fill_slot,
     has_completed,
     has_exited,
     has_stopped,
     is_on_down_node,
+    is_outdated,
     is_unassigned,
     must_evict,
     node_is_down,
@@ -35,12 +37,13 @@ from manager.orchestrator.reconcile_state import (
     unexpired_deadline,
     unheard_node_grace,
 )
-from manager.specs import defaults, update_order
+from manager.specs import defaults, local_volumes, update_order
 from manager.specs.outdated_tasks import is_task_outdated
 
 # Maximum time for which a new task waits until the old one has stopped. The time is longer if the
 # service has a longer stop grace period.
 STOP_LIMIT = dt.timedelta(seconds=60)
+_UNFIT = (Reason.NODES_UNFIT, Reason.NO_NEIGHBOR)  # no stop of another task would help
 
 
 def reconcile_restarts(
@@ -63,34 +66,89 @@ def reconcile_restarts(
                     continue
                 task_plan.set_desired_state(task, TaskState.SHUTDOWN)
                 if may_replace(slot.key) and _needs_successor(context, task_plan, slot, task):
-                    _retry(context.for_replacement(task), task_plan, slot, task)
+                    _retry(context_for_slot(context, slot, task), task_plan, slot, task)
             elif is_evicted_or_lost(context, task_plan, task):
                 task_plan.set_desired_state(task, TaskState.SHUTDOWN)
 
 
 def _fall_back(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> bool:
-    """Replace a lost old task in a slot where a paused update has failed. Return whether it did.
+    """Give the earlier spec to a slot that an attempt of the update has left without a replica.
 
-    The new task is given up until the update continues: it would hold back the one that works.
+    Return whether it did. An attempt that would hold back the task that works is given up, until
+    the update takes the slot again.
     """
-    old = [t for t in slot.active if is_task_outdated(context.service, t, context.node(t.node_id))]
-    if len(old) != 1 or slot.active == old == [slot.latest_task]:
+    before = context.before
+    old = [task for task in slot.active if is_outdated(context, task)]
+    attempts = [task for task in slot.active if task not in old]
+    if before is None or len(old) > 1 or slot.active == old == [slot.latest_task]:
         return False
-    task, before = old[0], context.for_replacement(None)
-    if _is_over(task):
-        if _waits_out_its_delay(context, task) or not may_restart(before, slot, task, context.now):
-            return False
-    elif not is_evicted_or_lost(context, task_plan, task):
+    if any(task.status.state is TaskState.RUNNING for task in attempts):
         return False
-    if any(t is not task and t.status.state is TaskState.RUNNING for t in slot.active):
+    if not (_has_lost(context, task_plan, slot, old[0]) if old else _is_stuck(context, slot)):
         return False
-    for each in slot.active:
-        task_plan.set_desired_state(each, TaskState.SHUTDOWN)
-    if _is_over(task):
-        _retry(before, task_plan, slot, task)
+    live = [task for task in attempts if _is_on_its_way(context, task_plan, task)]
+    if live and not _may_run_beside(context, live[0]):
+        return False
+    for task in slot.active:
+        if task not in live:
+            task_plan.set_desired_state(task, TaskState.SHUTDOWN)
+    if old and _is_over(old[0]):
+        _retry(before, task_plan, slot, old[0])
     else:
         fill_slot(before, task_plan, slot.key, slot)
     return True
+
+
+def _has_lost(context: ServiceContext, task_plan: TaskPlan, slot: Slot, old: Task) -> bool:
+    """Whether the task `old` needs a successor with the earlier spec now."""
+    before = context_for_slot(context, slot, old)
+    if before is context:
+        return False
+    if not _is_over(old):
+        return is_evicted_or_lost(context, task_plan, old)
+    return not _waits_out_its_delay(context, old) and may_restart(before, slot, old, context.now)
+
+
+def _is_stuck(context: ServiceContext, slot: Slot) -> bool:
+    """Whether the only task of `slot` fits on no node, while one with the earlier spec might."""
+    if len(slot.active) != 1 or context.before is None:
+        return False
+    task = slot.active[0]
+    if not is_unassigned(task) or task.status.reason not in _UNFIT:
+        return False
+    if _needs(context.service.spec) == _needs(context.before.service.spec):
+        return False
+    others = [other for other in slot.tasks if other is not task]
+    if any(map(has_exited, others[-1:])):
+        return False  # the restart policy has decided
+    return context_for_slot(context, slot, None) is context.before
+
+
+def _needs(spec: ServiceSpec) -> tuple[object, ...]:
+    """Return the parts of `spec` that can rule out a node."""
+    template = spec.task_template
+    container = template.container_spec or ContainerSpec()
+    return (
+        template.placement,
+        template.resources,
+        template.log_driver,
+        container.mounts,
+        container.required_privileges,
+        spec.labels,
+    )
+
+
+def _is_on_its_way(context: ServiceContext, task_plan: TaskPlan, attempt: Task) -> bool:
+    if not update.is_in_progress(context.service) or not attempt.status.state.on_node:
+        return False
+    return not is_evicted_or_lost(context, task_plan, attempt)
+
+
+def _may_run_beside(context: ServiceContext, attempt: Task) -> bool:
+    """Whether a task with the earlier spec may start while `attempt` does."""
+    if attempt.stops_first or local_volumes.writes_data(context.service):
+        return False
+    return update.is_start_first(context.service)
 
 
 def is_evicted_or_lost(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bool:
@@ -149,7 +207,9 @@ def has_exhausted_restarts(context: ServiceContext, slot: Slot) -> bool:
         and latest.desired_state is TaskState.SHUTDOWN
         and has_exited(latest)
         and not latest.was_stopped
-        and not may_restart(context.for_replacement(latest), slot, latest, latest.updated_at)
+        and not may_restart(
+            context_for_slot(context, slot, latest), slot, latest, latest.updated_at
+        )
     )
 
 
@@ -216,7 +276,7 @@ def _needs_successor(context: ServiceContext, task_plan: TaskPlan, slot: Slot, t
     """Whether `slot` needs a new task, because `task` has ended.
 
     During an update, a slot can have an old and a new task. Only the new task is replaced after its
-    end, unless the update is paused (see `_fall_back`).
+    end, unless the slot goes back to the earlier spec (see `_fall_back`).
     """
     others = [
         other

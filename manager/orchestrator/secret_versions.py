@@ -19,7 +19,7 @@ from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
 from common.model.task import ConfigReference, SecretReference, Task, TaskSpec
 from manager.audit.storage import current_author
-from manager.orchestrator import update
+from manager.orchestrator import update, way_back
 from manager.queries import visibility
 from manager.specs import revisions
 from manager.store.store import Tx, View
@@ -131,15 +131,27 @@ def update_services(
         if update.is_paused(user) and revisions.current_revision(user).cause == cause:
             found[user.id] = user
     users = [service for service in found.values() if service.id not in spared]
-    for service in users:
-        spec = with_version_ids(
-            service.spec,
+
+    def renewed(spec: ServiceSpec) -> ServiceSpec:
+        return with_version_ids(
+            spec,
             lambda item: new.id if item.secret_id in ids else item.secret_id,
             lambda item: new.id if item.config_id in ids else item.config_id,
         )
+
+    for service in users:
+        spec = renewed(service.spec)
         changed = revisions.with_new_revision(service, spec, cause, now, current_author())
-        before = update.rollback_target(service, spec)
+        before = way_back.rollback_target(service, spec)
+        # The rollback of another change keeps the new version. That of the rotation itself cannot.
+        if not revisions.is_same_release(before, spec):
+            before = renewed(before)
         tx.put(replace(changed, previous_spec=before, update_status=None))
+    for service in (user for one in versions if one.id in ids for user in _living(tx, one)):
+        # An update that is still being tried has dropped the file, but its rollback needs it.
+        is_trying = update.is_trying_spec(service) and service.id not in spared
+        if is_trying and service.previous_spec and new.id not in referenced_ids(service.spec):
+            tx.put(replace(service, previous_spec=renewed(service.previous_spec)))
     return users
 
 

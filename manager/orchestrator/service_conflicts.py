@@ -7,11 +7,10 @@ from msgspec.structs import replace
 from common.errors import Conflict, NotFound
 from common.model import extension_labels
 from common.model.cluster import Cluster
-from common.model.network import ON_EVERY_NODE, Network
 from common.model.node import Node
 from common.model.service import Service, ServiceSpec
 from common.model.task import PortConfig
-from manager.orchestrator import dependencies
+from manager.orchestrator import dependencies, way_back
 from manager.queries import visibility
 from manager.routes import validation
 from manager.specs import defaults
@@ -39,11 +38,10 @@ def check_no_conflicts(view: View, *services: Service) -> None:
 def check_rollback(view: View, service: Service, spec: ServiceSpec) -> None:
     """Check that `service` could go back to its earlier spec `spec`.
 
-    Raises NotFound if a network no longer exists, and the errors of `check_no_conflicts`.
+    Raises NotFound if a part of it no longer exists, and the errors of `check_no_conflicts`.
     """
-    for attachment in spec.task_template.networks:
-        if attachment.target not in ON_EVERY_NODE and view.get(Network, attachment.target) is None:
-            raise NotFound(f"network {attachment.target} was removed meanwhile")
+    if part := way_back.removed_part(view, spec):
+        raise NotFound(f"{part} was removed meanwhile")
     check_no_conflicts(view, replace(service, spec=spec))
 
 

@@ -18,12 +18,12 @@ from common.model.task import Task, TaskState
 from common.reason_codes import NODE_WAITS
 from manager.control.chunked_iteration import STEP, by_age, for_each_in_chunks
 from manager.orchestrator import node_waits, restart, update, update_slots
+from manager.orchestrator.new_tasks import fill_slot
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
     SlotKey,
     TaskPlan,
-    fill_slot,
     node_is_drained,
     slot_key,
 )

@@ -10,6 +10,7 @@ from common.model.service import Service
 from common.model.task import TaskState
 from manager.orchestrator import update, update_steps
 from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan, has_completed, should_run
+from manager.specs.revisions import is_proven
 
 
 def plan_stop(context: ServiceContext, task_plan: TaskPlan) -> Service:
@@ -24,7 +25,9 @@ def plan_stop(context: ServiceContext, task_plan: TaskPlan) -> Service:
             continue
         stopped = replace(task, desired_state=TaskState.SHUTDOWN, was_stopped=not state.has_ended)
         task_plan.put(stopped)
-    if is_needed or not update.is_in_progress(context.service):
-        return context.service
-    # An update that has no task left to replace is complete.
-    return update_steps.advance(context, task_plan, updatable=lambda _: False)
+    service = context.service
+    if is_needed or update.state_of(service) not in ("updating", "rollback_started"):
+        return service
+    if update.is_trying_spec(service) and not (is_proven(service) or update.is_rollback(service)):
+        return service  # it goes on after the start
+    return update_steps.finish(context, task_plan, [], service)

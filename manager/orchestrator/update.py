@@ -22,20 +22,11 @@ import datetime as dt
 
 from msgspec.structs import replace
 
-from common.model.network import ON_EVERY_NODE, Network
 from common.model.service import Service, ServiceSpec, UpdateStatus
-from common.reason_codes import (
-    NODE_WAITS,
-    UPDATE_HELD,
-    Cause,
-    Reason,
-)
+from common.reason_codes import NODE_WAITS, UPDATE_HELD, Cause, Reason
 from manager.specs import defaults, update_order
 from manager.specs.defaults import UpdateRules
-from manager.specs.revisions import (
-    current_revision,
-)
-from manager.store.view import View
+from manager.specs.revisions import current_revision, has_same_tasks
 
 _RUNNING_STATES = ("updating", "rollback_started")
 _PAUSED_STATES = ("paused", "rollback_paused")
@@ -43,8 +34,11 @@ ROLLBACK_STATES = ("rollback_started", "rollback_paused", "rollback_completed")
 
 
 def is_in_progress(service: Service) -> bool:
-    """Whether an update, a rollback or a rebalancing of `service` is in progress."""
-    return state_of(service) in _RUNNING_STATES
+    """Whether an update, a rollback or a rebalancing of `service` is in progress.
+
+    That of a stopped service rests until its start.
+    """
+    return state_of(service) in _RUNNING_STATES and service.stopped_at is None
 
 
 def has_failed_rebalance(service: Service) -> bool:
@@ -62,31 +56,27 @@ def is_rolling_back(service: Service) -> bool:
     return state_of(service) == "rollback_started"
 
 
-def is_unfinished(service: Service) -> bool:
+def is_rollback(service: Service) -> bool:
+    """Whether the current spec is one that `service` has gone back to."""
+    # The rollback of a stack is an ordinary update, apart from its cause.
+    return state_of(service) in ROLLBACK_STATES or current_revision(service).cause == "rollback"
+
+
+def is_rebalancing(service: Service) -> bool:
+    return service.update_status is not None and service.update_status.rebalancing
+
+
+def is_trying_spec(service: Service) -> bool:
+    """Whether an update to a new spec has begun, and has neither ended nor been rolled back."""
+    return state_of(service) in ("updating", "paused") and not is_rebalancing(service)
+
+
+def _is_unfinished(service: Service) -> bool:
     """Whether an update or a rollback of `service` is in progress or paused.
 
     Rebalancing does not count as an update.
     """
-    status = service.update_status
-    rebalancing = status is not None and status.rebalancing
-    return state_of(service) in (*_RUNNING_STATES, *_PAUSED_STATES) and not rebalancing
-
-
-def rollback_target(service: Service, spec: ServiceSpec) -> ServiceSpec:
-    """Return the spec to which `service` goes back if its change to `spec` fails.
-
-    This is usually the current spec. But if an update of the service is paused, waits for another
-    service to exist or complete, or continues with `spec`, return the spec from before this update,
-    with the number of replicas in `spec`.
-    """
-    status = service.update_status or UpdateStatus()
-    failed = status.state == "paused" or (
-        status.state == "updating"
-        and status.reason in (Reason.DEPENDENCY_INCOMPLETE, Reason.DEPENDENCY_MISSING)
-    )
-    if service.previous_spec is None or not (failed or keeps_update_status(service, spec)):
-        return service.spec
-    return replace(service.previous_spec, mode=spec.mode)
+    return state_of(service) in (*_RUNNING_STATES, *_PAUSED_STATES) and not is_rebalancing(service)
 
 
 def keeps_update_status(service: Service, spec: ServiceSpec) -> bool:
@@ -95,32 +85,12 @@ def keeps_update_status(service: Service, spec: ServiceSpec) -> bool:
     An update in progress continues if `spec` has the same task template and ports. A paused update
     stays paused if only the number of replicas changes.
     """
-    if not is_unfinished(service):
+    if not _is_unfinished(service):
         return False
     old = service.spec
-    if not is_in_progress(service):
+    if is_paused(service):
         return replace(spec, mode=old.mode) == old
-    return (spec.task_template, spec.endpoint_spec) == (old.task_template, old.endpoint_spec)
-
-
-def with_spec_before_pause(service: Service, view: View) -> Service | None:
-    """Return `service` with its spec from before the paused update, and its current replicas.
-
-    Return None if no update is paused, or if the old spec cannot be used any more.
-    """
-    return with_previous_spec(service, view) if state_of(service) == "paused" else None
-
-
-def with_previous_spec(service: Service, view: View) -> Service | None:
-    """Return `service` with its previous spec and current replicas, if that spec can be used."""
-    if (spec := service.previous_spec) is None:
-        return None
-    wanted = (attachment.target for attachment in spec.task_template.networks or spec.networks)
-    if any(view.get(Network, id) is None for id in wanted if id not in ON_EVERY_NODE):
-        return None
-    # The old version number may belong to another spec by now. Without a version, the specs
-    # themselves are compared.
-    return replace(service, spec=replace(spec, mode=service.spec.mode), spec_version=None)
+    return has_same_tasks(spec, old)
 
 
 def parallelism(service: Service) -> int:
@@ -135,7 +105,7 @@ def is_start_first(service: Service) -> bool:
 
 def keeps_old_task_on_failure(service: Service) -> bool:
     """Whether a new task that fails would end the update, and leave the old one running."""
-    if state_of(service) in ROLLBACK_STATES or current_revision(service).cause == "rollback":
+    if is_rollback(service):
         return False  # the task that a rollback replaces is not one to return to
     return is_start_first(service) and rules_of(service).failure_action != "continue"
 

@@ -8,35 +8,12 @@ from msgspec.structs import replace
 from common.errors import ShoalError
 from common.model.service import Service, ServiceSpec, UpdateStatus
 from common.model.task import Task
-from common.reason_codes import (
-    START_FAILED,
-    Cause,
-    Reason,
-)
-from manager.orchestrator import (
-    tight_updates,
-)
-from manager.orchestrator.reconcile_state import (
-    ServiceContext,
-    TaskPlan,
-    has_exited,
-    should_run,
-)
-from manager.orchestrator.update import (
-    is_in_progress,
-    rules_of,
-    state_of,
-    with_status,
-)
-from manager.orchestrator.update_slots import (
-    failed_task,
-    progress_limit,
-)
-from manager.specs.revisions import (
-    FAILED_UPDATE,
-    rollback_spec,
-    with_new_revision,
-)
+from common.reason_codes import START_FAILED, Cause, Reason
+from manager.orchestrator import tight_updates
+from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan, has_exited, should_run
+from manager.orchestrator.update import is_in_progress, rules_of, state_of, with_status
+from manager.orchestrator.update_slots import failed_task, progress_limit
+from manager.specs.revisions import FAILED_UPDATE, rollback_spec, with_restored_revision
 
 
 def apply_failure_action(
@@ -103,7 +80,7 @@ def _roll_back(context: ServiceContext, before: ServiceSpec, reason: str) -> Ser
     """Return the service with its previous spec. A failed rollback is not rolled back again."""
     spec = rollback_spec(context.service, before)
     return replace(
-        with_new_revision(context.service, spec, FAILED_UPDATE, context.now),
+        with_restored_revision(context.service, spec, FAILED_UPDATE, context.now),
         previous_spec=None,
         previous_spec_version=None,
         update_status=UpdateStatus(

@@ -10,38 +10,23 @@ from collections.abc import Iterable, Iterator
 from common.health import health_rules
 from common.model.service import Service, UpdateStatus
 from common.model.task import Task, TaskState
-from common.reason_codes import (
-    START_FAILED,
-    STARTING_WITH_DATA,
-    Reason,
-)
-from manager.orchestrator import (
-    front_trials,
-    node_waits,
-    restart,
-    task_watch,
-    tight_updates,
-)
+from common.reason_codes import START_FAILED, STARTING_WITH_DATA, Reason
+from manager.orchestrator import front_trials, node_waits, restart, task_watch, tight_updates
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
     SlotKey,
     TaskPlan,
     has_exited,
+    is_outdated,
     is_unassigned,
     node_is_down,
     node_is_drained,
     should_run,
     unexpired_deadline,
 )
-from manager.orchestrator.update import (
-    is_rolling_back,
-    is_start_first,
-    rules_of,
-    started_at,
-)
+from manager.orchestrator.update import is_rolling_back, is_start_first, rules_of, started_at
 from manager.specs import defaults
-from manager.specs.outdated_tasks import is_task_outdated
 
 # A new task that is not running after this time usually counts as failed (see `_is_overdue`). The
 # time is longer if the service has a long stop grace period.
@@ -256,10 +241,6 @@ def _gives_way(context: ServiceContext, task: Task, since: dt.datetime) -> bool:
 
 def updated_tasks(context: ServiceContext, slot: Slot) -> list[Task]:
     return [task for task in slot.active if not is_outdated(context, task)]
-
-
-def is_outdated(context: ServiceContext, task: Task) -> bool:
-    return is_task_outdated(context.service, task, context.node(task.node_id))
 
 
 def has_running_task(context: ServiceContext, slot: Slot) -> bool:

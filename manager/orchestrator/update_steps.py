@@ -7,6 +7,7 @@ one leader stays in office.
 """
 
 import dataclasses
+import datetime as dt
 from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
@@ -14,33 +15,26 @@ from msgspec.structs import replace
 from common.model.node import NodeState
 from common.model.service import Service, UpdateStatus
 from common.model.task import Task, TaskState
-from common.reason_codes import (
-    NO_CAUSE,
-    Cause,
-    Reason,
-)
-from manager.orchestrator import (
-    front_trials,
-    group_turns,
-    node_waits,
-    task_watch,
-    tight_updates,
-)
+from common.reason_codes import NO_CAUSE, Cause, Reason
+from manager.orchestrator import front_trials, group_turns, node_waits, task_watch, tight_updates
+from manager.orchestrator.new_tasks import add_task, fill_slot
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
     SlotKey,
     TaskPlan,
-    add_task,
-    fill_slot,
+    has_exited,
     is_on_down_node,
+    is_outdated,
     is_unassigned,
+    should_run,
 )
 from manager.orchestrator.update import (
     ROLLBACK_STATES,
     is_in_progress,
     is_paused,
-    is_rolling_back,
+    is_rebalancing,
+    is_rollback,
     is_start_first,
     parallelism,
     rules_of,
@@ -53,16 +47,34 @@ from manager.orchestrator.update_slots import (
     failed_task,
     has_running_task,
     is_busy,
-    is_outdated,
     is_set_aside,
     needs_update,
     updated_tasks,
     waits_for_nodes,
 )
 from manager.specs import defaults, update_order
-from manager.specs.revisions import (
-    current_revision,
-)
+from manager.specs.revisions import is_proven
+
+_NEXT_PASS = dt.timedelta(milliseconds=10)
+
+
+def begin(
+    context: ServiceContext, task_plan: TaskPlan, updatable: Callable[[SlotKey], bool]
+) -> Service:
+    """Begin the update after a change of the spec, before any task is replaced for another reason.
+
+    Otherwise, a task that ends just now would get the new spec, and nothing would watch it fail.
+    """
+    service = context.service
+    if service.update_status is not None or not defaults.replicas(service.spec):
+        return service
+    waiting = [
+        slot
+        for key, slot in task_plan.slots().items()
+        if any(not task.waits_for for task in slot.active)
+        if needs_update(context, slot) and updatable(key)
+    ]
+    return _start(context, waiting) if waiting else service
 
 
 def advance(
@@ -95,7 +107,8 @@ def advance(
     taken = len(busy) + task_plan.busy_elsewhere - _count_handed_over(context, busy)
     free = len(waiting) if not rules.parallelism else max(rules.parallelism - taken, 0)
     waits = context.update_waits_for if waiting else NO_CAUSE
-    unplaced = tight_updates.placement_wait(context, task_plan, busy)
+    is_untried = not (waiting or busy or task_plan.is_partial or _has_run(context, task_plan))
+    unplaced = tight_updates.placement_wait(context, task_plan, slots if is_untried else busy)
     if not waits:
         obstacle = _replace_next(context, task_plan, waiting, free)
         waits = held or unplaced or (_lost_node_wait(context, busy) if taken else obstacle)
@@ -108,7 +121,24 @@ def advance(
         service = explained
     if waiting or busy or task_plan.is_partial or any(needs_update(context, s) for s in unheard):
         return service
-    return _finish(context, task_plan, slots, service)
+    if not is_untried:
+        return finish(context, task_plan, slots, service)
+    has_work = context.lacks_node or any(slot.active for slot in slots)
+    if has_work and defaults.replicas(service.spec):
+        return service
+    return replace(service, update_status=None)  # it is switched off, so nothing is known
+
+
+def _has_run(context: ServiceContext, task_plan: TaskPlan) -> bool:
+    """Whether a task has run with the spec of the update, or has failed as the policy allows."""
+    service = context.service
+    if is_proven(service) or is_rollback(service) or is_rebalancing(service):
+        return True
+    for task in task_plan.tasks():
+        runs = task.status.state is TaskState.RUNNING and should_run(task)
+        if (runs or has_exited(task)) and not is_outdated(context, task):
+            return True
+    return any(failed_task(context, slot) for slot in task_plan.slots().values())
 
 
 def _count_handed_over(context: ServiceContext, busy: Iterable[Slot]) -> int:
@@ -127,8 +157,14 @@ def _replace_next(
 ) -> Cause:
     """Begin to replace `free` of the slots `waiting`. Return why one of them has to wait."""
     held, guard = NO_CAUSE, _stop_guard(context, task_plan)
+    if context.before is not None:
+        context = dataclasses.replace(context, before=None)  # these steps use the new spec
     for slot in sorted(waiting, key=lambda slot: has_running_task(context, slot)):
         if free <= 0 and not group_turns.is_urgent(context, task_plan, slot):
+            continue
+        if _is_going_back(context, slot) and slot.active[0].id in task_plan.added:
+            task_plan.schedule_wakeup(context.now + _NEXT_PASS)  # its successor has to be younger
+            free -= 1
             continue
         start_first = is_start_first(context.service)
         obstacle = group_turns.update_obstacle(context, task_plan, slot)
@@ -145,9 +181,9 @@ def _replace_next(
 def _stop_guard(context: ServiceContext, task_plan: TaskPlan) -> node_waits.StopGuard:
     service = context.service
     is_rolling = 0 < parallelism(service) < defaults.replicas(service.spec)
-    # The rollback of a stack is an ordinary update, apart from its cause.
-    is_rollback = is_rolling_back(service) or current_revision(service).cause == "rollback"
-    return node_waits.StopGuard(context, task_plan, is_rolling=is_rolling, is_rollback=is_rollback)
+    return node_waits.StopGuard(
+        context, task_plan, is_rolling=is_rolling, is_rollback=is_rollback(service)
+    )
 
 
 def _leave_out_lost(context: ServiceContext, task_plan: TaskPlan, slots: list[Slot]) -> list[Slot]:
@@ -170,7 +206,7 @@ def _renew_held_task(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -
             task_plan.set_desired_state(task, TaskState.SHUTDOWN)
     rest = task_plan.slots()[slot.key]
     if not rest.active:
-        fill_slot(context, task_plan, slot.key, rest)
+        fill_slot(dataclasses.replace(context, before=None), task_plan, slot.key, rest)
 
 
 def _lost_node_wait(context: ServiceContext, busy: Iterable[Slot]) -> Cause:
@@ -211,6 +247,8 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> Cause:
             yields and _is_prepared(context, best) and not gaps.is_out_of_turn(slot)
         )
         surplus = [task for task in (slot.active if replaces else clean) if task is not best]
+        if context.before is None:  # an old task without a node would only compete for one
+            surplus += [t for t in slot.active if is_unassigned(t) and t not in (best, *surplus)]
         is_gap = best.status.state is not TaskState.RUNNING
         is_lost = stop_first and is_on_down_node(context, best)
         if is_gap and group_turns.stop_obstacle(context, task_plan, surplus):
@@ -320,15 +358,24 @@ def _is_prepared(context: ServiceContext, task: Task) -> bool:
 def _replace(
     context: ServiceContext, task_plan: TaskPlan, slot: Slot, *, start_first: bool
 ) -> None:
-    kept = _serving(slot)
+    kept = slot.active if _is_going_back(context, slot) else _serving(slot)
     for task in slot.active:
-        if task not in kept:
+        if task.id in task_plan.added:
+            task_plan.discard(task)
+        elif task not in kept:
             task_plan.set_desired_state(task, TaskState.SHUTDOWN)
     if kept:
         at_once = start_first and not update_order.awaits_volume_check(context.service)
         add_task(context, task_plan, slot.key, TaskState.RUNNING if at_once else TaskState.READY)
     else:
         fill_slot(context, task_plan, slot.key, task_plan.slots()[slot.key])
+
+
+def _is_going_back(context: ServiceContext, slot: Slot) -> bool:
+    """Whether `slot` has given up an attempt of the update, and its next task has no node yet."""
+    if len(slot.active) != 1 or not is_unassigned(task := slot.active[0]):
+        return False
+    return task.spec_version is None and any(not is_outdated(context, old) for old in slot.tasks)
 
 
 def _serving(slot: Slot) -> list[Task]:
@@ -341,7 +388,7 @@ def _serving(slot: Slot) -> list[Task]:
     return running or [task for task in slot.active if not is_unassigned(task)]
 
 
-def _finish(
+def finish(
     context: ServiceContext, task_plan: TaskPlan, slots: list[Slot], service: Service
 ) -> Service:
     """Complete the update, or request another pass for when its new tasks have been watched."""

@@ -131,6 +131,17 @@ def has_local_data(spec: TaskSpec) -> bool:
     )
 
 
+def writes_data(service: Service) -> bool:
+    """Whether `service` has a writable mount other than sockets, system files, logs and caches."""
+    spec = with_written_volumes(service).task_template
+    mounts = spec.container_spec.mounts if spec.container_spec is not None else ()
+    volumes = [mount for mount in mounts if mount.type in ("volume", "cluster") and mount.source]
+    targets = [mount.target for mount in (*volumes, *data_bind_mounts(spec)) if not mount.read_only]
+    return not (
+        all(map(anonymous_volumes.is_for_logs_or_caches, targets)) or may_be_cache(service.spec)
+    )
+
+
 def task_volumes(
     service: Service, slot: int, spec: TaskSpec | None = None, node: Node | None = None
 ) -> list[NamedVolume]:

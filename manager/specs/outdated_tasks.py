@@ -60,6 +60,13 @@ def matches_spec(task: Task, service: Service, spec: ServiceSpec) -> bool:
     return not is_task_outdated(replace(service, spec=spec), staying, None)
 
 
+def runs_same_code(task: Task, service: Service) -> bool:
+    """Whether `task` matches `service`, apart from moves, forced restarts and rotated secrets."""
+    template = revisions.comparable_task_spec(service.spec.task_template)
+    plain = replace(task, spec=revisions.comparable_task_spec(task.spec))
+    return matches_spec(plain, service, replace(service.spec, task_template=template))
+
+
 def constraints(spec: TaskSpec) -> tuple[str, ...]:
     """Return the placement constraints of `spec`."""
     return spec.placement.constraints if spec.placement is not None else ()

@@ -4,7 +4,7 @@ Each change of the spec starts a new revision. The only exception is a change of
 `mode`, such as the replicas: a service that is scaled often would soon have no useful history.
 Earlier specs are stored compressed in the service: at most 10, with at most 32 KiB together. So the
 service remains small, which is important because it is written with each change and in each
-snapshot.
+snapshot. The revision to which a rollback would go is always kept.
 """
 
 import datetime as dt
@@ -39,20 +39,71 @@ def with_new_revision(
     """Return `service` with the new `spec`, and store the old one as a revision.
 
     `cause` describes the change, such as "update". If only the number of replicas changes, there is
-    no new revision.
+    no new revision. One that runs the same tasks as a proven one is proven, too.
     """
     if replace(spec, mode=service.spec.mode) == service.spec:
         return replace(service, spec=spec)
     old = current_revision(service)
     kept = (*service.revisions, replace(old, packed=_pack(service.spec)))
-    number = Revision(number=old.number + 1, at=now, cause=cause, by=by)
-    return replace(service, spec=spec, revision=number, revisions=_newest(kept))
+    proven_at = old.proven_at if has_same_tasks(spec, service.spec) else None
+    new = Revision(number=old.number + 1, at=now, cause=cause, by=by, proven_at=proven_at)
+    return replace(service, spec=spec, revision=new, revisions=_newest(kept, new))
+
+
+def with_restored_revision(
+    service: Service, spec: ServiceSpec, cause: str, now: dt.datetime, by: str = ""
+) -> Service:
+    """Do the same as `with_new_revision` for a rollback, which keeps what is known about `spec`."""
+    changed = with_new_revision(service, spec, cause, now, by)
+    for source, earlier in history(service):
+        if is_same_release(earlier, spec):
+            restored = replace(current_revision(changed), proven_at=source.proven_at)
+            return replace(changed, revision=restored)
+    return changed
+
+
+def has_same_tasks(one: ServiceSpec, other: ServiceSpec) -> bool:
+    return (one.task_template, one.endpoint_spec) == (other.task_template, other.endpoint_spec)
+
+
+def is_same_release(one: ServiceSpec, other: ServiceSpec) -> bool:
+    """Whether the specs differ at most in replicas, forced restarts and versions of secrets."""
+    if replace(one, task_template=other.task_template, mode=other.mode) != other:
+        return False
+    return comparable_task_spec(one.task_template) == comparable_task_spec(other.task_template)
+
+
+def is_proven(service: Service) -> bool:
+    """Whether the current revision of `service` is known to have worked."""
+    return service.revision is not None and service.revision.proven_at is not None
+
+
+def last_proven(service: Service) -> tuple[Revision, ServiceSpec] | None:
+    """Return the newest proven revision before the current one, with its spec."""
+    found = next((one for one in reversed(service.revisions) if one.proven_at), None)
+    return (found, _unpack(found)) if found else None
+
+
+def with_proof(service: Service, number: int, now: dt.datetime) -> Service:
+    """Return `service` with its revision `number` marked as proven."""
+    return _map(service, lambda one: replace(one, proven_at=now) if one.number == number else one)
+
+
+def without_proof(service: Service) -> Service:
+    """Take back the proof of the current revision, also from those with which it shares that."""
+    at = current_revision(service).proven_at
+    return _map(service, lambda one: replace(one, proven_at=None) if one.proven_at == at else one)
+
+
+def _map(service: Service, change: Callable[[Revision], Revision]) -> Service:
+    earlier = tuple(map(change, service.revisions))
+    return replace(service, revision=change(current_revision(service)), revisions=earlier)
 
 
 def map_previous_specs(service: Service, change: Callable[[ServiceSpec], ServiceSpec]) -> Service:
     """Return `service` with `change` applied to the spec of each earlier revision."""
     kept = (replace(one, packed=_pack(change(_unpack(one)))) for one in service.revisions)
-    return replace(service, revisions=_newest(tuple(kept)))
+    return replace(service, revisions=_newest(tuple(kept), current_revision(service)))
 
 
 def current_revision(service: Service) -> Revision:
@@ -73,12 +124,9 @@ def since_last_change(service: Service) -> list[Revision]:
 
     Forced restarts, and new versions of secrets and configs, do not count as changes.
     """
-    wanted, found = comparable_task_spec(service.spec.task_template), [current_revision(service)]
+    found = [current_revision(service)]
     for one in reversed(service.revisions):
-        spec = _unpack(one)
-        rest = replace(spec, task_template=service.spec.task_template, mode=service.spec.mode)
-        is_same = rest == service.spec and comparable_task_spec(spec.task_template) == wanted
-        if not is_same or found[0].cause == FAILED_UPDATE:
+        if not is_same_release(_unpack(one), service.spec) or found[0].cause == FAILED_UPDATE:
             break
         found.insert(0, one)
     return found
@@ -140,8 +188,14 @@ def _decode(packed: bytes) -> ServiceSpec:
     return _decoder.decode(zlib.decompress(packed))
 
 
-def _newest(kept: tuple[Revision, ...]) -> tuple[Revision, ...]:
-    kept = kept[-KEPT:]
-    while sum(len(one.packed) for one in kept) > KEPT_BYTES:
-        kept = kept[1:]
-    return kept
+def _newest(earlier: tuple[Revision, ...], current: Revision) -> tuple[Revision, ...]:
+    """Return the revisions to keep. One whose proof may fall with the current is no way back."""
+    proven = (one for one in reversed(earlier) if one.proven_at not in (None, current.proven_at))
+    way_back = next(proven, None)
+    kept = list(earlier)
+    for one in earlier:
+        if len(kept) <= KEPT and sum(len(each.packed) for each in kept) <= KEPT_BYTES:
+            break
+        if one is not way_back:
+            kept.remove(one)
+    return tuple(kept)

@@ -81,6 +81,11 @@ GATES: dict[str, Gate] = {
         fields={"Node": ("checks.is_unreached", "checks.connects_from")},
     ),
     "join_withdrawal": Gate("0.8.0", "withdrawn joins", fields={"Node": ("join_digest",)}),
+    "proven_revisions": Gate(
+        "0.9.0",
+        "proven revisions",
+        fields={"Service": ("revision.proven_at", "revisions.proven_at")},
+    ),
 }
 
 # The store looks for new fields only in these kinds, so that other writes stay cheap.

@@ -255,7 +255,7 @@ def _stored_names(
 def _roll_back(
     client: Client, found: Service, dry_run: str | None, login: dict[str, str] | None = None
 ) -> None:
-    """Return to the previous spec, and say so if that undoes only a scaling."""
+    """Return to the previous spec, and say so if that undoes only a scaling or a rotation."""
     spec, previous = found["Spec"], found.get("PreviousSpec")
     note = ""
     if previous and previous != spec and previous | {"Mode": spec.get("Mode")} == spec:
@@ -264,9 +264,19 @@ def _roll_back(
         if earlier and now["Cause"] == "update":
             back = f"shoal service rollback --to {earlier[0]['Revision']} {spec['Name']}"
             note += f". To undo the update before it: {back}"
+    elif previous and previous != spec and _without_file_ids(previous) == _without_file_ids(spec):
+        note = "this undoes only the last change, so the replaced secret or config is in use again"
     _send(client, found, spec, dry_run, rollback="previous", login=login)
     if note:
         click.echo(f"Note: {note}", err=True)
+
+
+def _without_file_ids(spec: dict[str, Any]) -> dict[str, Any]:
+    template = spec["TaskTemplate"]
+    container = dict(template.get("ContainerSpec", {}))
+    for kind in ("Secret", "Config"):
+        container[f"{kind}s"] = [one | {f"{kind}ID": ""} for one in container.get(f"{kind}s") or ()]
+    return spec | {"TaskTemplate": template | {"ContainerSpec": container}}
 
 
 def _send(

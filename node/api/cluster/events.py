@@ -59,10 +59,19 @@ def _action(event: "Event") -> str:
         return "" if old.status == new.status else event.action  # volumes have their own events
     if isinstance(old, Node) and isinstance(new, Node) and old.checks != new.checks:
         return "" if (old.status, old.spec) == (new.status, new.spec) else event.action
+    if isinstance(old, Service) and isinstance(new, Service) and _is_only_proof(old, new):
+        return ""
     if not getattr(event.object, "pending_delete", False):
         return event.action
     is_news = event.action == "update" and not getattr(event.old, "pending_delete", False)
     return "remove" if is_news else ""
+
+
+def _is_only_proof(old: Service, new: Service) -> bool:
+    """Whether only a revision was marked, which Docker's clients cannot see."""
+    if old.revision == new.revision and old.revisions == new.revisions:
+        return False
+    return (old.spec, old.update_status) == (new.spec, new.update_status)
 
 
 def _kind(value: object) -> tuple[str, str]:

@@ -89,6 +89,7 @@ class ServiceRoutes:
                     "CreatedAt": revision.at,
                     "Cause": revision.cause,
                     "By": revision.by,
+                    "Proven": revision.proven_at is not None,
                     "Spec": to_builtins(spec),
                 }
                 for revision, spec in found

@@ -207,7 +207,7 @@ async def test_a_large_service_stops_in_the_middle_of_an_update():
         await cluster.until(lambda: services(cluster)["shop_web"].update_status)
         await cluster.shoal("stack stop shop")
         assert not running(cluster)
-        assert services(cluster)["shop_web"].update_status.state == "completed"
+        assert services(cluster)["shop_web"].update_status.state == "updating"
         await cluster.shoal("service scale shop_web=2")
         await cluster.shoal("stack start shop")
         images = {process.name: process.image for process in running(cluster)}

@@ -4,40 +4,25 @@ import asyncio
 
 import pytest
 
-from common.model.service import Service
-from tests.support.cluster.cluster import simulated_cluster
+from tests.sim.cluster.web_service import (
+    CREATE,
+    UPDATE,
+    images,
+    started_since,
+    state,
+    stored,
+    web_cluster,
+)
 from tests.support.cluster.registry import Program
-from tests.support.scenarios import images as scenario_images
-
-CREATE = "service create --name web --publish 8080:80"
-UPDATE = "service update --detach"
 
 
 @pytest.fixture
 async def cluster():
-    async with simulated_cluster(workers=2) as cluster:
-        scenario_images.fill(cluster.registry)
+    async with web_cluster() as cluster:
         yield cluster
 
 
-def images(cluster):
-    return [process.image for process in cluster.running("web")]
-
-
-def stored(cluster):
-    return cluster.view().find(Service, name="web")[0]
-
-
-def state(cluster):
-    status = stored(cluster).update_status
-    return status and status.state
-
-
-def started_since(cluster, count):
-    return {process.image for process in cluster.started[count:]}
-
-
-@pytest.mark.parametrize("order", ["stop-first"])
+@pytest.mark.parametrize("order", ["stop-first", "start-first"])
 @pytest.mark.parametrize("image", ["web:crashes", "web:unhealthy"])
 async def test_files_that_a_release_has_touched_get_the_old_spec_only_by_a_rollback(
     cluster, order, image

@@ -61,7 +61,9 @@ async def test_renewing_a_secret_during_a_failed_update_keeps_the_working_spec(
     paused = replace(web, previous_spec=worked, update_status=UpdateStatus(state="paused"))
     await world.put(paused)
     await world.api.secrets.rotate("key", SecretSpec(data=b"opal"))
-    assert world.api.services.get("web").previous_spec == worked
+    rotated = world.api.services.get("web")
+    assert rotated.spec.task_template != web.spec.task_template
+    assert rotated.previous_spec == replace(worked, task_template=rotated.spec.task_template)
 
 
 async def test_renewing_a_config_with_the_same_data_creates_no_version(world: World) -> None:

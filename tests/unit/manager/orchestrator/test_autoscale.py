@@ -48,7 +48,7 @@ async def test_a_service_scales_up_at_once_and_down_after_the_cooldown(load: Loa
     load.cpus = 0.0
     await asyncio.sleep(400)
     assert replicas(world, web) == 2
-    assert world.services.get(web.id).revision is None  # there is no earlier spec for a rollback
+    assert world.services.get(web.id).revisions == ()  # there is no earlier spec for a rollback
 
 
 async def test_a_short_drop_in_load_removes_no_replicas(load: Load) -> None:

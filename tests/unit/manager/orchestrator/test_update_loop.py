@@ -14,13 +14,7 @@ from common.model.cluster import ClusterSpec, TaskDefaults
 from common.model.mounts import Mount
 from common.model.network import Network
 from common.model.node import NodeState
-from common.model.service import (
-    EndpointSpec,
-    ReplicatedService,
-    Service,
-    ServiceMode,
-    UpdateConfig,
-)
+from common.model.service import EndpointSpec, ReplicatedService, Service, ServiceMode, UpdateConfig
 from common.model.task import (
     SECOND,
     ContainerSpec,
@@ -188,7 +182,8 @@ async def test_an_update_is_paused_after_the_first_failure(world: World) -> None
         "update paused due to failure or early termination of task "
     )
     await asyncio.sleep(120)
-    assert world.images(web) == ["web:1"] * 3
+    assert world.images(web) == ["web:1"] * 4  # the new spec has never started in its slot
+    assert {task.slot for task in world.tasks() if image_of(task) == "bad"} == {1}
     await world.update(web, image="web:3")
     await world.state(web, "completed")
     assert world.images(web) == ["web:3"] * 4

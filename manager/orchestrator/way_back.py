@@ -1,0 +1,96 @@
+"""Chooses the spec that a service goes back to. Does no I/O.
+
+`Service.previous_spec` is that spec, as in Docker. It is taken from the proven revisions
+(`proofs.py`), and keeps its secrets and configs from being deleted.
+
+Until the spec of an update is proven, only the update's own steps use it. Other new tasks get the
+earlier one (`new_tasks.py`).
+"""
+
+import dataclasses
+
+from msgspec.structs import replace
+
+from common.model.network import ON_EVERY_NODE, Network
+from common.model.secret import Config, Secret
+from common.model.service import Service, ServiceSpec
+from common.model.task import ContainerSpec
+from manager.orchestrator import update
+from manager.orchestrator.new_tasks import has_touched_files
+from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan
+from manager.specs import revisions
+from manager.store.store import View
+
+
+def rollback_target(service: Service, spec: ServiceSpec) -> ServiceSpec:
+    """Return the spec to which `service` goes back after its change to `spec`.
+
+    That is the newest one that has worked, with the replicas of `spec` if it is not the current.
+    But a scaling can be undone, and an update that goes on keeps its way back.
+    """
+    previous = service.previous_spec
+    if previous is not None and update.keeps_update_status(service, spec):
+        return replace(previous, mode=spec.mode)
+    is_same = replace(spec, mode=service.spec.mode) == service.spec
+    if is_same or revisions.is_proven(service):
+        return service.spec
+    if found := revisions.last_proven(service):
+        # Only `previous_spec` follows the rotation of secrets.
+        if previous is None or not revisions.is_same_release(previous, found[1]):
+            previous = found[1]
+    elif previous is None or not update.is_trying_spec(service):
+        return service.spec
+    return replace(previous, mode=spec.mode)
+
+
+def with_way_back(context: ServiceContext, view: View) -> ServiceContext:
+    """Return `context`, with `before` set if new tasks may need the earlier spec."""
+    find = with_previous_spec if context.holds_spec else before_update
+    earlier = find(context.service, view)
+    if earlier is None:
+        return dataclasses.replace(context, before=None) if context.before else context
+    before = dataclasses.replace(context, service=earlier, before=None)
+    return dataclasses.replace(context, before=before)
+
+
+def unless_files_are_touched(context: ServiceContext, task_plan: TaskPlan) -> ServiceContext:
+    """Return `context` without `before` if no replica may go back. Nor may a new one then."""
+    if context.before is None or context.holds_spec or task_plan.is_partial:
+        return context
+    slots = task_plan.slots().values()
+    if slots and all(has_touched_files(context, slot) for slot in slots):
+        return dataclasses.replace(context, before=None)
+    return context
+
+
+def before_update(service: Service, view: View) -> Service | None:
+    """Return `service` as it is for the slots that its update has not reached, or None."""
+    if not update.is_trying_spec(service) or revisions.is_proven(service):
+        return None
+    has_better = not update.is_rollback(service) and revisions.last_proven(service) is not None
+    return with_previous_spec(service, view) if has_better or update.is_paused(service) else None
+
+
+def with_previous_spec(service: Service, view: View) -> Service | None:
+    """Return `service` with its previous spec and current replicas, if that spec can be used."""
+    spec = service.previous_spec
+    if spec is None or removed_part(view, spec):
+        return None
+    # The old version number may belong to another spec by now. Without a version, the specs
+    # themselves are compared.
+    return replace(service, spec=replace(spec, mode=service.spec.mode), spec_version=None)
+
+
+def removed_part(view: View, spec: ServiceSpec) -> str:
+    """Name a network, secret or config of `spec` that no longer exists, or return ""."""
+    for attachment in spec.task_template.networks or spec.networks:
+        if attachment.target not in ON_EVERY_NODE and view.get(Network, attachment.target) is None:
+            return f"network {attachment.target}"
+    container = spec.task_template.container_spec or ContainerSpec()
+    for secret in container.secrets:
+        if view.get(Secret, secret.secret_id) is None:
+            return f"secret {secret.secret_name}"
+    for config in container.configs:
+        if view.get(Config, config.config_id) is None:
+            return f"config {config.config_name}"
+    return ""

@@ -1,0 +1,216 @@
+"""A release that has not worked never costs the one that has."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from common.model.cluster import Cluster
+from manager.specs import revisions
+from tests.sim.cluster.steps import placing_on
+from tests.sim.cluster.web_service import (
+    CREATE,
+    UPDATE,
+    images,
+    started_since,
+    state,
+    stored,
+    web_cluster,
+)
+from tests.support.cluster.registry import Program
+
+NO_ROOM = "--reserve-memory 5120G"
+
+
+@pytest.fixture
+async def cluster():
+    async with web_cluster() as cluster:
+        yield cluster
+
+
+async def test_a_fix_for_a_hanging_release_is_rolled_back_to_the_one_that_worked(cluster):
+    rules = "--update-order start-first --update-failure-action rollback --rollback-parallelism 0"
+    await cluster.shoal(f"{CREATE} --replicas 3 {rules} web:1")
+    old = cluster.running("web")
+    await cluster.shoal(f"{UPDATE} --image web:unhealthy web")
+    await asyncio.sleep(10)
+    await cluster.attempt("service update --image web:crashes web")
+    await cluster.until(lambda: state(cluster) == "rollback_completed", 30)
+    await cluster.until(lambda: cluster.running("web") == old, 5)
+
+
+async def test_the_revision_that_worked_outlasts_the_history(cluster):
+    await cluster.shoal(f"{CREATE} web:1")
+    await cluster.shoal("service scale web=0")
+    for number in range(revisions.KEPT + 3):
+        await cluster.shoal(f"service update --image web:crashes --env-add TRY={number} web")
+    assert len(stored(cluster).revisions) == revisions.KEPT
+    await cluster.attempt("service scale web=1")
+    await cluster.attempt("service update --image web:unhealthy web")
+    await cluster.shoal("service rollback web")
+    assert images(cluster) == ["web:1"]
+
+
+@pytest.mark.parametrize("has_update", [True, False])
+async def test_a_crash_within_the_monitor_time_takes_the_proof_back(cluster, has_update):
+    cluster.registry.push("web:brief", Program(exits_after_s=2, exit_code=1))
+    await cluster.shoal(f"{CREATE} web:1")
+    if not has_update:
+        await cluster.shoal("service scale web=0")
+    await cluster.shoal(f"{UPDATE} --image web:brief web")
+    await cluster.shoal(f"{UPDATE} --replicas 1 --label-add a=b web")
+    await asyncio.sleep(20)
+    await cluster.until(lambda: images(cluster) == ["web:brief"])
+    await asyncio.sleep(0.5)
+    await cluster.attempt("service update --image web:crashes web")
+    await cluster.shoal("service rollback web")
+    assert images(cluster) == ["web:1"]
+
+
+async def test_a_late_crash_loop_takes_no_proof_back(cluster):
+    await cluster.shoal(f"{CREATE} web:1")
+    await cluster.shoal("service update --image web:2 web")
+    await asyncio.sleep(30)
+    cluster.on_start = lambda process: process.exit_after(1, 1)
+    cluster.running("web")[0].exit(1)
+    await asyncio.sleep(60)
+    cluster.on_start = lambda process: None
+    await cluster.attempt("service update --image web:crashes web")
+    await cluster.shoal("service rollback web")
+    assert images(cluster) == ["web:2"]
+
+
+@pytest.mark.parametrize("change", [NO_ROOM, "--constraint-add node.labels.typo==x"])
+@pytest.mark.parametrize("order", ["", "--update-order stop-first", "--update-order start-first"])
+@pytest.mark.parametrize("event", ["drain", "crash", "loss"])
+async def test_a_replica_outlasts_a_release_that_fits_nowhere(cluster, change, order, event):
+    async with placing_on(cluster, "w1"):
+        await cluster.shoal(f"{CREATE} {order} web:1")
+    assert (await cluster.attempt(f"service update --image web:2 {change} web")).exit_code == 1
+    [old] = cluster.running("web")
+    if event == "drain":
+        await cluster.shoal("node update --availability drain w1")
+    elif event == "crash":
+        old.exit(1)
+    else:
+        old.machine.power_off()
+    await asyncio.sleep(30)
+    [new] = cluster.running("web")
+    assert (new.image, new is old) == ("web:1", False)
+    if event == "drain" and "stop-first" not in order:
+        assert old.ended_s > new.started_s + 3
+
+
+async def test_a_crash_beside_a_starting_release_brings_the_old_one_back(cluster):
+    await cluster.shoal(f"{CREATE} --update-order start-first web:1")
+    await cluster.shoal(f"{UPDATE} --image web:unhealthy web")
+    await asyncio.sleep(2)
+    cluster.running("web")[0].exit(1)
+    await cluster.until(lambda: "web:1" in images(cluster), 7)
+    await cluster.until(lambda: state(cluster) == "paused", 60)
+    assert "web:1" in images(cluster)
+
+
+async def test_a_crash_beside_a_good_release_does_not_delay_it(cluster):
+    await cluster.shoal(f"{CREATE} --update-order start-first web:1")
+    await cluster.shoal(f"{UPDATE} --image web:slow web")
+    await asyncio.sleep(2)
+    old, new = cluster.running("web")
+    old.exit(1)
+    await cluster.until(lambda: state(cluster) == "completed", 30)
+    assert cluster.running("web") == [new]
+
+
+@pytest.mark.parametrize("event", ["crash", "scale"])
+async def test_slots_that_an_update_has_not_reached_get_the_proven_spec(cluster, event):
+    await cluster.shoal(f"{CREATE} --replicas 2 web:1")
+    await cluster.shoal(f"{UPDATE} --image web:unhealthy web")
+    await asyncio.sleep(4)
+    count = len(cluster.started)
+    if event == "crash":
+        cluster.running("web")[1].exit(1)
+    else:
+        await cluster.shoal("service scale --detach web=3")
+    await asyncio.sleep(8)
+    assert (state(cluster), started_since(cluster, count)) == ("updating", {"web:1"})
+
+
+async def test_a_slot_gets_the_new_spec_if_the_old_image_is_gone(cluster):
+    async with placing_on(cluster, "w1"):
+        await cluster.shoal(f"{CREATE} --no-resolve-image --replicas 2 web:1")
+        await cluster.shoal(f"{UPDATE} --update-delay 1h --image web:2 web")
+        await asyncio.sleep(10)
+    cluster.registry.remove("web:1")
+    cluster["w1"].power_off()
+    await asyncio.sleep(30)
+    assert images(cluster) == ["web:2"] * 2
+
+
+async def test_an_update_is_completed_only_after_its_spec_has_run(cluster):
+    rules = "--loss-grace 10m --update-failure-action rollback --mount src=data,dst=/data"
+    async with placing_on(cluster, "w1"):
+        await cluster.shoal(f"{CREATE} {rules} web:1")
+    await cluster["w1"].shut_down()
+    async with asyncio.timeout(60):
+        result = await cluster.attempt("service update --image web:crashes web")
+    assert (result.exit_code, state(cluster)) == (1, "updating")
+    await cluster["w1"].start()
+    await cluster.until(lambda: state(cluster) == "rollback_completed", 60)
+    assert images(cluster) == ["web:1"]
+
+
+@pytest.mark.parametrize(
+    ("image", "ends_with"), [("web:unhealthy", "web:1"), ("web:slow", "web:slow")]
+)
+async def test_an_update_rests_while_its_stack_is_stopped(cluster, image, ends_with):
+    deploy = "{replicas: 3, update_config: {order: start-first, failure_action: rollback}}"
+    cluster.write({"compose.yaml": f"services: {{web: {{image: 'web:1', deploy: {deploy}}}}}"})
+    await cluster.shoal("stack deploy shop")
+    await cluster.shoal(f"{UPDATE} --image {image} shop_web")
+    await asyncio.sleep(3)
+    await cluster.shoal("stack stop shop")
+    assert "completed" not in (await cluster.shoal("service inspect shop_web")).stdout
+    await cluster.shoal("stack start --detach shop")
+    await asyncio.sleep(6)
+    assert [process.image for process in cluster.running()].count("web:1") == 3
+    await cluster.settle()
+    assert [process.image for process in cluster.running()] == [ends_with] * 3
+
+
+async def test_the_rollback_of_a_broken_release_keeps_a_rotated_secret(cluster):
+    await cluster.shoal("secret create key -", stdin="old")
+    await cluster.shoal(f"{CREATE} --replicas 2 --secret key web:1")
+    await cluster.attempt("service update --image web:crashes web")
+    await cluster.attempt("secret update key -", stdin="new")
+    await cluster.attempt("service update --image web:unhealthy web")
+    await cluster.shoal("service rollback web")
+    assert images(cluster) == ["web:1"] * 2
+    assert {process.read("/run/secrets/key") for process in cluster.running("web")} == {"new"}
+
+
+async def test_a_rollback_says_that_it_undoes_only_a_rotation(cluster):
+    await cluster.shoal("secret create key -", stdin="old")
+    await cluster.shoal(f"{CREATE} --secret key web:1")
+    await cluster.shoal("secret update key -", stdin="new")
+    assert "replaced secret" in (await cluster.shoal("service rollback web")).stderr
+
+
+@pytest.mark.parametrize("hanging", [[], ["web:unhealthy"], ["web:unhealthy", "web:slow"]])
+async def test_a_service_of_release_0_8_gets_its_marks_and_keeps_its_tasks(cluster, hanging):
+    await cluster.shoal("swarm update --upgrade hold")
+    [settings] = cluster.view().all(Cluster)
+    await cluster.manager.store.update(lambda tx: tx.put(replace(settings, release="0.8.0")))
+    await cluster.shoal(f"{CREATE} --replicas 2 --update-order start-first web:1")
+    old = cluster.running("web")
+    for image in hanging:
+        previous = stored(cluster).spec  # that release goes back to the last spec
+        await cluster.shoal(f"{UPDATE} --image {image} web")
+        await asyncio.sleep(1)
+        changed = replace(stored(cluster), previous_spec=previous)
+        await cluster.manager.store.update(lambda tx, service=changed: tx.put(service))
+    assert not any(revision.proven_at for revision, _ in revisions.history(stored(cluster)))
+    await cluster.shoal("swarm update --upgrade finish")
+    await cluster.until(lambda: revisions.history(stored(cluster))[-1][0].proven_at, 8)
+    await cluster.attempt("service update --image web:crashes web")
+    await cluster.shoal("service rollback web")
+    await cluster.until(lambda: cluster.running("web") == old, 5)
