@@ -6,6 +6,8 @@ constraints count, not the copy in the task. During an update of the service, it
 not checked here, because the update replaces its tasks. While an update is paused, the remaining
 tasks with the old spec have to meet the old constraints. The orchestrator replaces the tasks that
 are stopped here.
+
+A running task whose constraints another node meets moves as in a drain (`graceful_drain.py`).
 """
 
 import datetime as dt
@@ -57,7 +59,7 @@ def tasks_to_evict(
         fits = not _any(needs) or (needs.nano_cpus <= cpus and needs.memory_bytes <= memory)
         claimed = task.assigned_generic_resources
         fits = fits and (not claimed or _has(counts, names, claimed))
-        if not (_may_stay(node, task, service(task.service_id)) and fits):
+        if not (may_stay(node, task, service(task.service_id)) and fits):
             out.append(task)
             continue
         cpus -= needs.nano_cpus
@@ -131,7 +133,7 @@ class ConstraintEnforcer:
                 break
             del self._nodes[node_id]
             node = tx.get(Node, node_id)
-            if node is None or not _is_checked(node):
+            if node is None or not is_checked(node):
                 continue
             tasks = tx.find(Task, node_id=node_id)
             looked_at += len(tasks)
@@ -142,11 +144,35 @@ class ConstraintEnforcer:
                 if group_majority.stop_obstacle(tx, task, now):
                     tx.put(replace(task, leaving=True))  # an update moves it when its turn comes
                     continue
-                status = task.status.with_cause(Cause(Reason.OTHER, REASON))
-                tx.put(replace(task, desired_state=TaskState.SHUTDOWN, status=status))
+                if not _moves_as_in_drain(tx, node, task):
+                    tx.put(evicted(task))
 
 
-def _may_stay(node: Node, task: Task, service: Service | None) -> bool:
+def evicted(task: Task) -> Task:
+    status = task.status.with_cause(Cause(Reason.OTHER, REASON))
+    return replace(task, desired_state=TaskState.SHUTDOWN, status=status)
+
+
+def may_linger(task: Task) -> bool:
+    """Whether `task` runs, and is neither a job's nor a sidecar, which cannot be handed over."""
+    is_plain = task.job_iteration is None and not task.network_task_id
+    return is_plain and task.status.state is TaskState.RUNNING
+
+
+def _moves_as_in_drain(view: View, node: Node, task: Task) -> bool:
+    """Whether `task` is left to the orchestrator, because another node meets its constraints."""
+    service = view.get(Service, task.service_id)
+    if service is None or not may_linger(task) or may_stay(node, task, service):
+        return False
+    wanted = constraints(service.spec.task_template)
+    if not task.slot and constraint.are_satisfied(wanted, node):
+        return False  # the orchestrator knows only the current constraints of a global service
+    if group_majority.find_group(view, service):
+        return False
+    return any(constraint.are_satisfied(wanted, other) for other in view.all(Node))
+
+
+def may_stay(node: Node, task: Task, service: Service | None) -> bool:
     if service is not None and is_in_progress(service):
         return True
     if service is None or (is_paused(service) and is_task_outdated(service, task, None)):
@@ -169,11 +195,11 @@ def _any(needs: Resources) -> bool:
     return bool(needs.nano_cpus or needs.memory_bytes)
 
 
-def _is_checked(node: Node) -> bool:
+def is_checked(node: Node) -> bool:
     """A paused node keeps its tasks, as in Swarm. The orchestrator sees to one that is down."""
     return not node_is_down(node) and node.spec.availability is not Availability.PAUSE
 
 
 def _facts(node: Node) -> tuple[object, ...]:
     """Return the fields of `node` that decide which tasks may run there."""
-    return node.spec.labels, node.role, node.description, node.status.addr, _is_checked(node)
+    return node.spec.labels, node.role, node.description, node.status.addr, is_checked(node)

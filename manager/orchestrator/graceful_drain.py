@@ -1,8 +1,10 @@
-"""Lets the tasks of a drained node work until others have taken over.
+"""Moves tasks off a node that is drained, or no longer meets their constraints. Does no I/O.
 
-The rest of a pass plans as if such a task were lost, so its slot gets a successor by the usual
-rules for restarts and updates. Only the order to stop is held back. Nothing else is stored: if the
-node is activated again, the slot has two tasks, and the more advanced one stays.
+If a task may run twice, the rest of a pass plans as if it were lost, so its slot gets a successor
+by the usual rules for restarts and updates. Only the order to stop is held back. Nothing else is
+stored: if the node is activated again, the slot has two tasks, and the more advanced one stays.
+
+Other tasks stop when the gate lets them (`stop_gate.py`).
 """
 
 import contextlib
@@ -13,28 +15,34 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from common.model.node import Availability, Node
+from common.model.proxy_network import is_proxy
 from common.model.service import Service
 from common.model.sidecars import owner_key
 from common.model.task import Task, TaskState
 from common.reason_codes import Reason
-from manager.orchestrator import dependencies, group_turns, node_waits, restart
+from manager.orchestrator import constraint_enforcer, dependencies, group_turns, restart
+from manager.orchestrator.global_services import meets_constraints
+from manager.orchestrator.presence import serves
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
     TaskPlan,
     eviction_time,
+    has_running_task,
     has_writable_mount,
     is_on_down_node,
     is_outdated,
     is_unassigned,
     node_is_down,
-    node_is_drained,
     should_run,
+    slot_key,
 )
+from manager.orchestrator.stop_gate import Motive, StopGate
 from manager.queries import cluster_volumes
 from manager.queries.nodes import unmet_constraints
 from manager.specs import defaults, local_volumes, update_order
 from manager.specs.long_running_services import must_keep_running
+from manager.specs.outdated_tasks import constraints
 from manager.store.view import View
 from manager.volume_rules import sharing
 
@@ -48,38 +56,108 @@ def defer_task_stops(
 ) -> Iterator[ServiceContext]:
     """Yield the context for a pass. After it, stop the tasks whose successors have taken over."""
     service = context.service
-    tasks = [
-        task
-        for task in task_plan.tasks()
-        if _has_started(task) and _is_draining(context, task_plan, context.node(task.node_id))
-    ]
-    if not tasks:
+    started = list(filter(_has_started, task_plan.tasks()))
+    drained = [t for t in started if _is_draining(context, task_plan, context.node(t.node_id))]
+    leaving = {task.id: task for task in started if is_misplaced(context, task)}
+    spared: frozenset[str] = frozenset()
+    if drained and dependencies.runs_to_completion(view, service):
+        spared = frozenset(task.id for task in drained)
+    elif drained and context.group is not None:  # a member never runs twice: the others serve
+        spared = group_turns.kept_on_drained_nodes(context, task_plan, drained)
+    elif not is_proxy(service.spec):
+        leaving |= {task.id: task for task in drained}
+    if not (leaving or spared):
         yield context
         return
-    if dependencies.runs_to_completion(view, service):
-        yield dataclasses.replace(context, spared=frozenset(task.id for task in tasks))
-        return
-    if context.group is not None:  # a member never runs twice: the others serve meanwhile
-        kept = group_turns.kept_on_drained_nodes(context, task_plan, tasks)
-        yield dataclasses.replace(context, spared=kept)
-        return
-    serving = [task for task in tasks if _may_keep_serving(view, service, task)]
-    if not _may_run_twice(view, service):
-        kept = _last_replica(context, task_plan, view, serving)
-        if not serving:
-            kept = _writer_that_waits(context, task_plan, view, tasks[-1])
-        yield dataclasses.replace(context, spared=kept)
-        return
-    for task in serving:
-        task_plan.put_in_memory(_as_lost(context, task_plan.slots()[task.slot], task))
-    yield context
-    for task in serving:
+    may_run_twice = bool(leaving) and _may_run_twice(view, service)
+    lingering = [t for t in leaving.values() if may_run_twice and _can_move(view, service, t)]
+    for task in lingering:
+        del leaving[task.id]
+    due = [task for task in leaving.values() if not _outlasts_apps(context, task_plan, view, task)]
+    if task_plan.is_partial and due and not _serves_elsewhere(context, task_plan, view):
+        due, task_plan.needs_full_pass = [], True  # the gate has to see all slots
+    is_pinned = service.spec.mode.replicated is None or sharing.is_pinned_to_home(view, service)
+    free = _let_through(context, task_plan, due, Motive.REMOVE if is_pinned else Motive.MOVE)
+    spared |= leaving.keys() - {task.id for task in free}
+    for task in free:
+        if is_misplaced(context, task):  # the pass itself stops those on drained nodes
+            task_plan.put(constraint_enforcer.evicted(task))
+    slots = task_plan.slots()
+    serving = frozenset(t.slot for t in lingering if serves(context, Slot(t.slot, (t,))))
+    for task in lingering:
+        task_plan.put_in_memory(_as_lost(context, slots[task.slot], task))
+    context = dataclasses.replace(context, spared=spared)
+    yield dataclasses.replace(context, lingering=serving)
+    _end_lingering(context, task_plan, view, lingering)
+
+
+def is_misplaced(context: ServiceContext, task: Task) -> bool:
+    """Whether `task` runs on a node that no longer meets the constraints of its service."""
+    service = context.service
+    if not (constraints(service.spec.task_template) or constraints(task.spec)):
+        return False
+    node = context.node(task.node_id)
+    if node is None or context.group is not None or not constraint_enforcer.may_linger(task):
+        return False
+    if not task.slot:
+        return not meets_constraints(service.spec, node)
+    is_checked = constraint_enforcer.is_checked(node)
+    return is_checked and not constraint_enforcer.may_stay(node, task, service)
+
+
+def _let_through(
+    context: ServiceContext, task_plan: TaskPlan, tasks: list[Task], motive: Motive
+) -> list[Task]:
+    """Return those of `tasks` that may stop now."""
+    slots, free = task_plan.slots(), []
+    gate = StopGate(context, task_plan, motive)
+    for task in sorted(tasks, key=lambda task: serves(context, slots[slot_key(task)])):
+        slot = slots[slot_key(task)]
+        others = Slot(slot.key, tuple(other for other in slot.tasks if other.id != task.id))
+        if not has_running_task(context, others):
+            if task.status.state is TaskState.RUNNING and gate.obstacle(slot):
+                continue
+            gate.record_stop(slot)
+        free.append(task)
+    return free
+
+
+def _serves_elsewhere(context: ServiceContext, task_plan: TaskPlan, view: View) -> bool:
+    """Whether a slot serves that the partial plan leaves out."""
+    planned = task_plan.slots()
+    others = (t for t in view.find(Task, service_id=context.service.id) if t.slot not in planned)
+    return any(serves(context, Slot(task.slot, (task,))) for task in others)
+
+
+def _outlasts_apps(context: ServiceContext, task_plan: TaskPlan, view: View, task: Task) -> bool:
+    """Whether `task` is global, and its drained node still runs others, whose logs it may ship."""
+    if task.slot or is_on_down_node(context, task) or is_misplaced(context, task):
+        return False
+    has_apps = any(
+        other.slot and other.status.state in (TaskState.STARTING, TaskState.RUNNING)
+        for other in view.find(Task, node_id=task.node_id)
+    )
+    if has_apps:
+        task_plan.schedule_wakeup(context.now + _RECHECK)
+    return has_apps
+
+
+def _end_lingering(
+    context: ServiceContext, task_plan: TaskPlan, view: View, tasks: list[Task]
+) -> None:
+    """Take back the pretence that `tasks` are lost, and stop those that are no longer needed."""
+    unneeded = []
+    for task in tasks:
         successors = task_plan.slots()[task.slot].active
         task_plan.put_in_memory(task)
-        if task_plan.changed.pop(task.id, task).desired_state is TaskState.REMOVE:
-            task_plan.set_desired_state(task, TaskState.REMOVE)
+        planned = task_plan.changed.pop(task.id, task)
+        if planned.desired_state is TaskState.REMOVE:
+            task_plan.put(replace(task, desired_state=planned.desired_state))
         elif not _is_needed(context, task_plan, view, task, successors):
-            task_plan.set_desired_state(task, TaskState.SHUTDOWN)
+            unneeded.append(task)
+    for task in _let_through(context, task_plan, unneeded, Motive.REMOVE):
+        stopped = replace(task, desired_state=TaskState.SHUTDOWN)
+        task_plan.put(constraint_enforcer.evicted(task) if is_misplaced(context, task) else stopped)
 
 
 def _as_lost(context: ServiceContext, slot: Slot, task: Task) -> Task:
@@ -107,8 +185,8 @@ def _is_draining(context: ServiceContext, task_plan: TaskPlan, node: Node | None
     return not node_is_down(node)
 
 
-def _may_keep_serving(view: View, service: Service, task: Task) -> bool:
-    """Whether `task` serves, and holds no volume that a task on another node would need."""
+def _can_move(view: View, service: Service, task: Task) -> bool:
+    """Whether `task` runs, and holds no volume that a task on another node would need."""
     return (
         service.spec.mode.replicated is not None
         and task.status.state is TaskState.RUNNING
@@ -131,43 +209,6 @@ def _may_run_twice(view: View, service: Service) -> bool:
     if has_writable_mount(spec.task_template):
         return False
     return defaults.service_restart_rules(spec).condition != "none" or must_keep_running(service)
-
-
-def _last_replica(
-    context: ServiceContext, task_plan: TaskPlan, view: View, serving: list[Task]
-) -> frozenset[str]:
-    """Return the id of the replica that stays for another replica or a node, if one has to."""
-    if not serving:
-        return frozenset()
-    last, is_needed = serving[-1], False
-    for task in view.find(Task, service_id=last.service_id):
-        if task.slot == last.slot or not should_run(task):
-            continue
-        if task.status.state.has_node and node_is_drained(context.node(task.node_id)):
-            is_needed = True  # this pass replaces it
-        elif node_waits.is_restarting(task) and not is_on_down_node(context, task):
-            is_needed = True
-        elif task.status.state is TaskState.RUNNING and task.node_id not in context.silent_nodes():
-            return frozenset()
-        else:
-            is_released = bool(task.waits_for) and not context.waits_for
-            is_needed = is_needed or is_released or can_start(view, context.service, task)
-    if not (is_needed or node_waits.holds_up_drain(context, task_plan, last)):
-        return frozenset()
-    task_plan.schedule_wakeup(context.now + _RECHECK)
-    return frozenset({last.id})
-
-
-def _writer_that_waits(
-    context: ServiceContext, task_plan: TaskPlan, view: View, task: Task
-) -> frozenset[str]:
-    """Return the id of a task with volumes, if a silent node would delay its successor."""
-    service = context.service
-    if service.spec.mode.replicated is None or task.status.state is not TaskState.RUNNING:
-        return frozenset()
-    can_move = not sharing.is_pinned_to_home(view, service)
-    waits = can_move and node_waits.holds_up_drain(context, task_plan, task)
-    return frozenset({task.id} if waits else ())
 
 
 def _is_needed(

@@ -7,7 +7,7 @@ One pass makes all of these decisions about a service, because each depends on t
 3. which slots to fill or to empty
 4. the next step of the update
 5. which waiting tasks may start
-6. which tasks of a drained node have a successor, and can stop
+6. which tasks that have to leave their node can stop
 7. whether the current revision has worked
 """
 
@@ -308,6 +308,7 @@ class Orchestrator:
             ran=self._ran.get(service.id, {}),
             waits_for=Cause(waits.tasks_reason, waits.tasks),
             update_waits_for=Cause(waits.update_reason, waits.update),
+            can_start=functools.partial(graceful_drain.can_start, view, service),
             holds_spec=waits.holds_spec,
             has_front=functools.partial(self._has_front, view),
             stop_held_until=stop_order.held_until(
@@ -359,7 +360,7 @@ class Orchestrator:
         if left:
             self._dirty[id] = None
         # When the stop is no longer delayed, all slots have to be reconciled.
-        if context.stop_held_until is not None:
+        if context.stop_held_until is not None or task_plan.needs_full_pass:
             return
         if context.service.stopped_at or any(tx.get(Task, task.id) is None for task in left):
             return
@@ -490,7 +491,7 @@ def _lets_old_stop(old: Task, task: Task, *, is_updating: bool) -> bool:
 
     `old` and `task` are the new task before and after the change. In a stop-first update, the
     previous task runs until a node has prepared the new task, or until no node is found for it.
-    A start-first update may have to make room, too (`tight_updates.must_make_room`).
+    A start-first update may have to make room, too (`tight_updates.lacks_spare_node`).
     """
     if task.status.reason_code == Reason.NO_ROOM_FOR_TWO and old.status != task.status:
         return True
@@ -552,6 +553,8 @@ def _judge_update(
     judged = update_failures.apply_failure_action(
         context, task_plan, functools.partial(check_rollback, view, context.service)
     )
+    if stored.update_status is None and stored.spec.mode.global_ is not None:
+        judged = update_failures.unless_switched_off(context_with_service(context, judged), view)
     if judged.spec is not stored.spec:
         context = dataclasses.replace(context, holds_spec=False)
         judged = write(judged)

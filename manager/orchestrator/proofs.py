@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from common.model.service import Service, ServiceSpec
 from common.model.task import Task, TaskState
 from manager.orchestrator import task_watch, update
+from manager.orchestrator.global_services import meets_constraints
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
@@ -122,7 +123,8 @@ def _has_served(
         return not _has_crashed(service, task)
     if state is TaskState.SHUTDOWN:
         return spec is not service.spec and task_watch.has_kept_running(task)
-    if not is_serving(task, context.node(task.node_id)):
+    node = context.node(task.node_id)
+    if node is None or not is_serving(task, node) or not meets_constraints(spec, node):
         return False
     crashed = (other for other in slot.tasks if _has_crashed(service, other))
     if not any(matches_spec(other, service, spec) for other in crashed):

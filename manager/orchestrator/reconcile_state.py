@@ -50,6 +50,8 @@ class ServiceContext:
     - `is_unplaced`: True if an update is in progress, and no task that should run has a node
     - `lacks_node`: True if an update is in progress, and a node that suits the service is away
     - `spared`: ids of tasks not evicted for now (`graceful_drain.py`, `partitioned_nodes.py`)
+    - `lingering`: keys of slots whose tasks serve, but are planned as lost (`graceful_drain.py`)
+    - `can_start`: whether a task that does not run yet is on its way
     - `detached`: ids of sidecars that have lost the task of their owner (`sidecar_tasks.py`)
     - `group` and `peer_tasks`: the service's group, and the tasks of the other services in it
     - `capacity`: slot number -> how many replicas fit on the available nodes that could take it
@@ -70,6 +72,8 @@ class ServiceContext:
     is_unplaced: bool = False
     lacks_node: bool = False
     spared: frozenset[str] = frozenset()
+    lingering: frozenset[SlotKey] = frozenset()
+    can_start: Callable[[Task], bool] = lambda task: not (is_unassigned(task) and task.status.err)
     detached: frozenset[str] = frozenset()
     group: Group | None = None
     peer_tasks: Sequence[Task] = ()
@@ -228,6 +232,8 @@ def is_outdated(context: ServiceContext, task: Task) -> bool:
 
 def is_crash_loop(slot: Slot, task: Task, now: dt.datetime) -> bool:
     """Whether `task` has failed soon after a restart, or follows such a task and is still young."""
+    if len(slot.tasks) == 1 and task.start_after is None:
+        return False  # the usual case
     earlier = (other for other in reversed(slot.tasks) if by_age(other) < by_age(task))
     last = next((other for other in earlier if other.spec == task.spec), None)
     if has_exited(task):
@@ -304,6 +310,14 @@ def must_evict(context: ServiceContext, task_plan: TaskPlan, node: Node | None) 
 def is_stopping(node: Node) -> bool:
     """Whether `node` has announced its shutdown, and not yet the end of its containers."""
     return node.status.reason_code == Reason.NODE_STOPPING and node_is_down(node)
+
+
+def has_running_task(context: ServiceContext, slot: Slot) -> bool:
+    """Whether `slot` has a process that a stop would end, even if that does not serve just now."""
+    return any(
+        task.status.state is TaskState.RUNNING and not node_is_down(context.node(task.node_id))
+        for task in slot.active
+    )
 
 
 def has_stopped(context: ServiceContext, slot: Slot, task: Task) -> bool:

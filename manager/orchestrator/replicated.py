@@ -10,19 +10,16 @@ import math
 from collections import Counter
 from collections.abc import Callable
 
-from common.model.node import Node
+import msgspec
+
 from common.model.service import Service
 from common.model.task import TaskState
 from manager.orchestrator import restart
 from manager.orchestrator.new_tasks import fill_slot
-from manager.orchestrator.reconcile_state import (
-    ServiceContext,
-    Slot,
-    SlotKey,
-    TaskPlan,
-    node_is_down,
-)
+from manager.orchestrator.presence import Presence, presence, serves
+from manager.orchestrator.reconcile_state import ServiceContext, Slot, SlotKey, TaskPlan
 from manager.orchestrator.slot_tracker import refill_slots
+from manager.orchestrator.stop_gate import Motive, StopGate
 from manager.scheduler.spread import spread_descriptors
 from manager.scheduler.unreached_nodes import uses_overlay
 from manager.specs import defaults, extensions, local_volumes
@@ -58,25 +55,8 @@ def plan_replicas(context: ServiceContext, task_plan: TaskPlan) -> None:
     dead = {
         key: slot for key, slot in slots.items() if restart.has_exhausted_restarts(context, slot)
     }
-    template = context.service.spec.task_template
-    keys = spread_descriptors(template.placement)
-    present = [*filled.values(), *dead.values()]
-    if any(volume.scope is VolumeScope.SLOT for volume in task_volumes(context.service, 1)):
-        # The slots with the lowest numbers stay, because a new deployment uses their volumes.
-        more = sorted(present, key=_number)[replicas:]
-    else:
-        # Slot 1 runs at the home of the volumes.
-        first = [s for s in present if s.key == 1 and replicas and _has_home(context.service)]
-        more = surplus_slots(
-            [slot for slot in present if not first or slot.key != 1],
-            replicas - len(first),
-            lambda node: tuple(node_label(key, context.node(node)) for key in keys),
-            pack=extensions.parse_stored(context.service.spec).pack,
-            is_down=lambda node: _is_out_of_reach(context.node(node), present[0]),
-        )
-    for slot in more:
-        for task in slot.tasks:
-            task_plan.set_desired_state(task, TaskState.REMOVE)
+    if len(filled) + len(dead) > replicas:
+        _scale_down(context, task_plan, [*filled.values(), *dead.values()], replicas)
     missing = replicas - len(filled) - len(dead)
     if missing > NEW_PER_PASS:
         missing = NEW_PER_PASS
@@ -101,10 +81,47 @@ def plan_replicas(context: ServiceContext, task_plan: TaskPlan) -> None:
         fill_slot(context, task_plan, key, slots.get(key))
 
 
-def _is_out_of_reach(node: Node | None, slot: Slot) -> bool:
-    """Whether requests would not get to a task like that of `slot` on `node`."""
-    is_unreached = node is not None and node.is_unreached
-    return node_is_down(node) or (is_unreached and uses_overlay(slot.latest_task))
+def _scale_down(
+    context: ServiceContext, task_plan: TaskPlan, slots: list[Slot], replicas: int
+) -> None:
+    """Empty the surplus among `slots`, as far as the gate allows."""
+    if _uses_slot_numbers(context.service):
+        surplus = sorted(slots, key=_number)[replicas:]
+    else:
+        keys = spread_descriptors(context.service.spec.task_template.placement)
+        # Slot 1 runs at the home of the volumes.
+        first = [s for s in slots if s.key == 1 and replicas and _has_home(context.service)]
+        surplus = surplus_slots(
+            [slot for slot in slots if not first or slot.key != 1],
+            replicas - len(first),
+            lambda node: tuple(node_label(key, context.node(node)) for key in keys),
+            pack=extensions.parse_stored(context.service.spec).pack,
+            presence_of=lambda key: _worth(context, task_plan.slots()[key]),
+        )
+    gate = StopGate(context, task_plan, Motive.REMOVE)
+    for slot in sorted(surplus, key=lambda slot: serves(context, slot)):
+        if replicas and gate.obstacle(slot):
+            continue
+        gate.record_stop(slot)
+        for task in slot.tasks:
+            task_plan.set_desired_state(task, TaskState.REMOVE)
+
+
+def _uses_slot_numbers(service: Service) -> bool:
+    """Whether the lowest slots have to stay, because volumes or peers go by their numbers."""
+    if any(volume.scope is VolumeScope.SLOT for volume in task_volumes(service, 1)):
+        return True
+    return b".Task.Slot" in msgspec.json.encode(service.spec.task_template)
+
+
+def _worth(context: ServiceContext, slot: Slot) -> Presence:
+    """Return the presence of `slot`, but less if requests do not get to it, or it has to move."""
+    found = presence(context, slot)
+    nodes = (context.node(task.node_id) for task in slot.active if uses_overlay(task))
+    is_unreached = any(node is not None and node.is_unreached for node in nodes)
+    if is_unreached or slot.key in context.lingering:
+        return min(found, Presence.COMING)
+    return found
 
 
 def _has_home(service: Service) -> bool:
@@ -127,16 +144,15 @@ def surplus_slots(
     place: Callable[[str], Path] = _alone,
     *,
     pack: bool = False,
-    is_down: Callable[[str], bool] = lambda _: False,
+    presence_of: Callable[[SlotKey], Presence] = lambda _: Presence.SERVING,
 ) -> list[Slot]:
     """Return the slots to empty, so that `replicas` slots remain.
 
     The slots are chosen in this order:
 
-    1. slots on which the restart policy gave up
-    2. slots whose task has no node
-    3. other slots without a running task, and then those whose node is down
-    4. slots in the places with the most running tasks. Places are compared by the labels over which
+    1. absent slots
+    2. coming slots, and first those that have not come far
+    3. slots in the places with the most running tasks. Places are compared by the labels over which
        the service is spread, and then by node. With `pack`, slots on the nodes with the fewest
        running tasks are chosen instead.
 
@@ -146,13 +162,14 @@ def surplus_slots(
     count = len(slots) - replicas
     if count <= 0:
         return []
-    idle = sorted((slot for slot in slots if _worth(slot) < _RUNNING), key=_idle_order)
-    running = sorted((slot for slot in slots if _worth(slot) == _RUNNING), key=_number)
-    idle += [slot for slot in reversed(running) if is_down(_node(slot))]
+    ranks = {slot.key: (presence_of(slot.key), _progress(slot)) for slot in slots}
+    best = Presence.SERVING, TaskState.RUNNING
+    idle = [slot for slot in slots if ranks[slot.key] != best]
+    idle.sort(key=lambda slot: (ranks[slot.key], -_number(slot)))
     left = count - len(idle)
     if left <= 0:
         return idle[:count]
-    running = [slot for slot in running if not is_down(_node(slot))]
+    running = sorted((slot for slot in slots if ranks[slot.key] == best), key=_number)
     if pack:
         tasks = Counter(_node(slot) for slot in running)
         running.sort(key=lambda slot: (-tasks[_node(slot)], _node(slot)))
@@ -176,20 +193,13 @@ def _in_turns(slots: list[Slot], branches: list[Path]) -> list[Slot]:
     return sorted(slots, key=lambda slot: turns[slot.key])
 
 
-_DEAD, _UNASSIGNED, _IDLE, _RUNNING = range(4)
-
-
-def _worth(slot: Slot) -> int:
-    active = slot.active
-    if not active:
-        return _DEAD
-    if any(task.status.state is TaskState.RUNNING for task in active):
-        return _RUNNING
-    return _IDLE if any(task.node_id for task in active) else _UNASSIGNED
-
-
-def _idle_order(slot: Slot) -> tuple[int, int]:
-    return _worth(slot), -_number(slot)
+def _progress(slot: Slot) -> TaskState:
+    """Return the state of the task of `slot` that has come furthest, in rough steps."""
+    if not slot.active:
+        return TaskState.NEW
+    if any(task.status.state is TaskState.RUNNING for task in slot.active):
+        return TaskState.RUNNING
+    return TaskState.ASSIGNED if any(task.node_id for task in slot.active) else TaskState.PENDING
 
 
 def _number(slot: Slot) -> int:

@@ -43,6 +43,9 @@ from manager.specs.outdated_tasks import is_task_outdated
 # Maximum time for which a new task waits until the old one has stopped. The time is longer if the
 # service has a longer stop grace period.
 STOP_LIMIT = dt.timedelta(seconds=60)
+# A new task that is not running after this time is no longer awaited, and usually fails its
+# update. The time is longer if the service has a long stop grace period.
+PROGRESS_LIMIT = dt.timedelta(minutes=10)
 _UNFIT = (Reason.NODES_UNFIT, Reason.NO_NEIGHBOR)  # no stop of another task would help
 
 
@@ -249,6 +252,11 @@ def follows_lost_task(context: ServiceContext, slot: Slot, task: Task) -> bool:
 def stop_timeout(task: Task) -> dt.timedelta:
     """Return the maximum time for which a new task waits until the old `task` has stopped."""
     return max(STOP_LIMIT, defaults.stop_timeout(task.spec) + STOP_MARGIN)
+
+
+def progress_limit(task: Task) -> dt.timedelta:
+    """Return how long `task` may take until it runs. Before that, the old task may have to stop."""
+    return PROGRESS_LIMIT + stop_timeout(task) - STOP_LIMIT
 
 
 def _is_over(task: Task) -> bool:

@@ -17,7 +17,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.reason_codes import NODE_WAITS
 from manager.control.chunked_iteration import STEP, by_age, for_each_in_chunks
-from manager.orchestrator import node_waits, restart, update, update_slots
+from manager.orchestrator import graceful_drain, node_waits, restart, update, update_slots
 from manager.orchestrator.new_tasks import fill_slot
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
@@ -252,6 +252,8 @@ def _rests(context: ServiceContext, slot: Slot) -> bool:
     if needs_recheck(context, slot) or not slot.active:
         return False
     (task,) = slot.active
+    if graceful_drain.is_misplaced(context, task):
+        return False
     return task.spec_version is not None and task.spec_version == context.service.spec_version
 
 

@@ -24,7 +24,6 @@ from manager.orchestrator.reconcile_state import (
     has_exited,
     has_stopped,
     is_unassigned,
-    node_is_drained,
     should_run,
     unexpired_deadline,
 )
@@ -72,14 +71,14 @@ def placement_wait(context: ServiceContext, task_plan: TaskPlan, busy: Iterable[
         for task in slot.active:
             if not is_unassigned(task) or _is_old(context, task):
                 continue
-            if task.status.err and not _gets_room_of_predecessor(context, slot, task):
+            if task.status.err and not gets_room_of_predecessor(context, slot, task):
                 text = f"waits for task {context.service.spec.name}.{slot.key}: {task.status.err}"
                 return Cause(Reason.TASK_UNPLACED, text)
             task_plan.schedule_wakeup(context.now + REASON_AFTER)
     return NO_CAUSE
 
 
-def _gets_room_of_predecessor(context: ServiceContext, slot: Slot, task: Task) -> bool:
+def gets_room_of_predecessor(context: ServiceContext, slot: Slot, task: Task) -> bool:
     """Whether `task` lacks room that an old task is giving up, as in any stop-first update."""
     return task.status.reason is Reason.NO_ROOM and any(
         not has_stopped(context, slot, old)
@@ -99,16 +98,9 @@ def gets_second_try(context: ServiceContext, slot: Slot, task: Task, since: dt.d
     return any(_is_old(context, old) and _ran_at_end_of(old, task) for old in earlier)
 
 
-def must_make_room(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bool:
-    """Whether start-first has lost the spare room for `task`, while another replica can serve."""
-    if not (context.lacks_node and task.slot and is_unassigned(task)):
-        return False
-    return any(
-        other.slot != task.slot
-        and other.status.state is other.desired_state is TaskState.RUNNING
-        and not node_is_drained(context.node(other.node_id))
-        for other in task_plan.tasks()
-    )
+def lacks_spare_node(context: ServiceContext, task: Task) -> bool:
+    """Whether start-first may have no room for `task` only because a node is away."""
+    return bool(context.lacks_node and task.slot and is_unassigned(task))
 
 
 def has_stopped_old_task(context: ServiceContext, slots: Mapping[SlotKey, Slot]) -> bool:

@@ -6,14 +6,24 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from common.errors import ShoalError
+from common.model.node import Node
 from common.model.service import Service, ServiceSpec, UpdateStatus
 from common.model.task import Task
 from common.reason_codes import START_FAILED, Cause, Reason
-from manager.orchestrator import tight_updates
+from manager.orchestrator import restart, tight_updates
+from manager.orchestrator.global_services import meets_constraints
 from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan, has_exited, should_run
-from manager.orchestrator.update import is_in_progress, rules_of, state_of, with_status
-from manager.orchestrator.update_slots import failed_task, progress_limit
-from manager.specs.revisions import FAILED_UPDATE, rollback_spec, with_restored_revision
+from manager.orchestrator.service_conflicts import check_rollback
+from manager.orchestrator.update import is_in_progress, is_rollback, rules_of, state_of, with_status
+from manager.orchestrator.update_slots import failed_task
+from manager.specs.revisions import (
+    FAILED_UPDATE,
+    is_proven,
+    last_proven,
+    rollback_spec,
+    with_restored_revision,
+)
+from manager.store.store import View
 
 
 def apply_failure_action(
@@ -61,6 +71,27 @@ def apply_failure_action(
             return with_status(service, state, Cause(Reason.TASK_FAILED, message))
 
 
+def unless_switched_off(context: ServiceContext, view: View) -> Service:
+    """Roll back a global service whose new constraints no node meets, if it asks for rollbacks.
+
+    Otherwise, such a constraint switches the service off.
+    """
+    service, before = context.service, context.service.previous_spec
+    if before is None or rules_of(service).failure_action != "rollback":
+        return service
+    if is_proven(service) or is_rollback(service) or last_proven(service) is None:
+        return service
+    if any(meets_constraints(service.spec, node) for node in view.all(Node)):
+        return service
+    if not any(map(should_run, view.find(Task, service_id=service.id))):
+        return service  # it was switched off before
+    try:
+        check_rollback(view, service, before)
+    except ShoalError:
+        return service
+    return _roll_back(context, before, "constraints that no node meets")
+
+
 def _reason(task: Task) -> str:
     """Return why the update failed. If `task` has ended, the text begins with Docker's words."""
     if task.front_error:
@@ -70,7 +101,7 @@ def _reason(task: Task) -> str:
     elif task.status.reason in START_FAILED:
         text = f"task {task.id}"
     else:
-        minutes = progress_limit(task) // dt.timedelta(minutes=1)
+        minutes = restart.progress_limit(task) // dt.timedelta(minutes=1)
         text = f"task {task.id}, which did not run within {minutes} minutes"
     detail = task.status.plain_error or ("" if has_exited(task) else task.status.message)
     return f"{text}: {detail}" if detail else text

@@ -12,6 +12,7 @@ from common.model.service import Service, UpdateStatus
 from common.model.task import Task, TaskState
 from common.reason_codes import START_FAILED, STARTING_WITH_DATA, Reason
 from manager.orchestrator import front_trials, node_waits, restart, task_watch, tight_updates
+from manager.orchestrator.presence import serves
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
@@ -28,15 +29,21 @@ from manager.orchestrator.reconcile_state import (
 from manager.orchestrator.update import is_rolling_back, is_start_first, rules_of, started_at
 from manager.specs import defaults
 
-# A new task that is not running after this time usually counts as failed (see `_is_overdue`). The
-# time is longer if the service has a long stop grace period.
-PROGRESS_LIMIT = dt.timedelta(minutes=10)
-
 
 def pending_slots(context: ServiceContext, slots: Iterable[Slot]) -> Iterator[SlotKey]:
     """Return the keys of the slots that the update still has to replace, the next one first."""
     found = (s for s in slots if needs_update(context, s) and not is_set_aside(context, s))
-    return (slot.key for slot in sorted(found, key=lambda slot: has_running_task(context, slot)))
+    return (slot.key for slot in in_update_order(context, found))
+
+
+def in_update_order(context: ServiceContext, slots: Iterable[Slot]) -> list[Slot]:
+    """Put first the slots whose update interrupts nothing, and last those that would hold it up."""
+    silent = context.silent_nodes()
+
+    def rank(slot: Slot) -> tuple[bool, bool]:
+        return any(task.node_id in silent for task in slot.active), serves(context, slot)
+
+    return sorted(slots, key=rank)
 
 
 def needs_replacement(context: ServiceContext, tasks: Iterable[Task]) -> bool:
@@ -201,12 +208,7 @@ def _overdue_at(task: Task, since: dt.datetime) -> dt.datetime:
     """Return when `task` has to run, in an update begun at `since`. A restart delay is added."""
     if task.status.reason in START_FAILED and not has_exited(task):
         return task_watch.failed_start_deadline(task, since)
-    return max(task.start_after or task.created_at, since) + progress_limit(task)
-
-
-def progress_limit(task: Task) -> dt.timedelta:
-    """Return how long `task` may take until it runs. Before that, the old task may have to stop."""
-    return PROGRESS_LIMIT + restart.stop_timeout(task) - restart.STOP_LIMIT
+    return max(task.start_after or task.created_at, since) + restart.progress_limit(task)
 
 
 def _is_awaited(context: ServiceContext, slot: Slot, task: Task) -> bool:
@@ -241,14 +243,3 @@ def _gives_way(context: ServiceContext, task: Task, since: dt.datetime) -> bool:
 
 def updated_tasks(context: ServiceContext, slot: Slot) -> list[Task]:
     return [task for task in slot.active if not is_outdated(context, task)]
-
-
-def has_running_task(context: ServiceContext, slot: Slot) -> bool:
-    """Whether `slot` has a running task on a node that is not down.
-
-    Slots without one are updated first, because this interrupts nothing.
-    """
-    return any(
-        task.status.state is TaskState.RUNNING and not node_is_down(context.node(task.node_id))
-        for task in slot.active
-    )

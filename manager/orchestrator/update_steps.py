@@ -18,17 +18,20 @@ from common.model.task import Task, TaskState
 from common.reason_codes import NO_CAUSE, Cause, Reason
 from manager.orchestrator import front_trials, group_turns, node_waits, task_watch, tight_updates
 from manager.orchestrator.new_tasks import add_task, fill_slot
+from manager.orchestrator.presence import serves
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
     SlotKey,
     TaskPlan,
     has_exited,
+    has_running_task,
     is_on_down_node,
     is_outdated,
     is_unassigned,
     should_run,
 )
+from manager.orchestrator.stop_gate import Motive, StopGate
 from manager.orchestrator.update import (
     ROLLBACK_STATES,
     is_in_progress,
@@ -45,7 +48,7 @@ from manager.orchestrator.update import (
 )
 from manager.orchestrator.update_slots import (
     failed_task,
-    has_running_task,
+    in_update_order,
     is_busy,
     is_set_aside,
     needs_update,
@@ -84,10 +87,9 @@ def advance(
     service = context.service
     front_trials.plan_trials(context, task_plan)
     if is_paused(service):
-        _take_back_unstarted(context, task_plan)
+        _give_up_attempts(context, task_plan)
     held = _close_surplus(context, task_plan)
     if is_paused(service):
-        _stop_held_back(context, task_plan)
         return service
     slots = [slot for key, slot in task_plan.slots().items() if updatable(key)]
     slots = _leave_out_lost(context, task_plan, slots)
@@ -110,7 +112,7 @@ def advance(
     is_untried = not (waiting or busy or task_plan.is_partial or _has_run(context, task_plan))
     unplaced = tight_updates.placement_wait(context, task_plan, slots if is_untried else busy)
     if not waits:
-        obstacle = _replace_next(context, task_plan, waiting, free)
+        obstacle = _replace_next(context, task_plan, waiting, busy, free)
         waits = held or unplaced or (_lost_node_wait(context, busy) if taken else obstacle)
     explained = with_wait_reason(service, waits)
     if task_plan.is_partial and explained != service:
@@ -153,37 +155,34 @@ def _count_handed_over(context: ServiceContext, busy: Iterable[Slot]) -> int:
 
 
 def _replace_next(
-    context: ServiceContext, task_plan: TaskPlan, waiting: list[Slot], free: int
+    context: ServiceContext, task_plan: TaskPlan, waiting: list[Slot], busy: list[Slot], free: int
 ) -> Cause:
     """Begin to replace `free` of the slots `waiting`. Return why one of them has to wait."""
-    held, guard = NO_CAUSE, _stop_guard(context, task_plan)
+    held, gate = NO_CAUSE, StopGate(context, task_plan, Motive.UPDATE)
+    start_first = is_start_first(context.service)
+    for slot in busy:
+        if len(slot.active) > 1 and serves(context, slot):
+            gate.record_stop(slot)  # as soon as its new task is prepared
     if context.before is not None:
         context = dataclasses.replace(context, before=None)  # these steps use the new spec
-    for slot in sorted(waiting, key=lambda slot: has_running_task(context, slot)):
+    for slot in in_update_order(context, waiting):
         if free <= 0 and not group_turns.is_urgent(context, task_plan, slot):
             continue
         if _is_going_back(context, slot) and slot.active[0].id in task_plan.added:
             task_plan.schedule_wakeup(context.now + _NEXT_PASS)  # its successor has to be younger
             free -= 1
             continue
-        start_first = is_start_first(context.service)
         obstacle = group_turns.update_obstacle(context, task_plan, slot)
         if not (obstacle or start_first):
-            obstacle = guard.obstacle(slot)
+            obstacle = gate.obstacle(slot)
         if obstacle:
             held = held or obstacle
             continue
-        _replace(context, task_plan, slot, start_first=start_first)
+        _replace(context, task_plan, slot, _old_tasks_to_keep(context, slot))
+        if serves(context, slot):
+            gate.record_stop(slot)
         free -= 1
     return held
-
-
-def _stop_guard(context: ServiceContext, task_plan: TaskPlan) -> node_waits.StopGuard:
-    service = context.service
-    is_rolling = 0 < parallelism(service) < defaults.replicas(service.spec)
-    return node_waits.StopGuard(
-        context, task_plan, is_rolling=is_rolling, is_rollback=is_rollback(service)
-    )
 
 
 def _leave_out_lost(context: ServiceContext, task_plan: TaskPlan, slots: list[Slot]) -> list[Slot]:
@@ -201,17 +200,15 @@ def _leave_out_lost(context: ServiceContext, task_plan: TaskPlan, slots: list[Sl
 
 def _renew_held_task(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> None:
     """Give up a successor from an earlier update, or it would start when the loss grace ends."""
-    for task in slot.active:
-        if task.desired_state is TaskState.READY and is_outdated(context, task):
-            task_plan.set_desired_state(task, TaskState.SHUTDOWN)
-    rest = task_plan.slots()[slot.key]
-    if not rest.active:
-        fill_slot(dataclasses.replace(context, before=None), task_plan, slot.key, rest)
+    if all(t.desired_state is TaskState.READY and is_outdated(context, t) for t in slot.active):
+        _replace(dataclasses.replace(context, before=None), task_plan, slot, kept=[])
 
 
 def _lost_node_wait(context: ServiceContext, busy: Iterable[Slot]) -> Cause:
     """Return why the update waits for a node that went down while its task was replaced."""
-    for slot in () if is_start_first(context.service) else busy:
+    if is_start_first(context.service):
+        return NO_CAUSE
+    for slot in busy:
         successors = (task for task in slot.active if is_on_down_node(context, task))
         if lost := node_waits.find_lost_task(context, slot) or next(successors, None):
             return node_waits.down_node_cause(context, lost)
@@ -234,7 +231,7 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> Cause:
     """
     stop_first = not is_start_first(context.service)
     gaps = _Gaps(context, task_plan)
-    held, guard = NO_CAUSE, _stop_guard(context, task_plan)
+    held, gate = NO_CAUSE, StopGate(context, task_plan, Motive.UPDATE)
     for slot in task_plan.slots().values():
         if len(slot.active) < 2 or not (clean := updated_tasks(context, slot)):
             continue
@@ -242,7 +239,8 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> Cause:
             continue
         best = max(clean, key=lambda task: (task.status.state, task.created_at, task.id))
         is_tight = best.stops_first and not is_paused(context.service)
-        yields = stop_first or is_tight or tight_updates.must_make_room(context, task_plan, best)
+        makes_room = tight_updates.lacks_spare_node(context, best) and gate.has_other_replica(slot)
+        yields = stop_first or is_tight or makes_room
         replaces = best.status.state is TaskState.RUNNING or (
             yields and _is_prepared(context, best) and not gaps.is_out_of_turn(slot)
         )
@@ -253,7 +251,7 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> Cause:
         is_lost = stop_first and is_on_down_node(context, best)
         if is_gap and group_turns.stop_obstacle(context, task_plan, surplus):
             surplus = clean  # the update begins again when the group can spare the member
-        elif is_gap and (replaces or is_lost) and (obstacle := guard.obstacle(slot)):
+        elif is_gap and (replaces or is_lost) and (obstacle := gate.obstacle(slot)):
             held = held or obstacle
             # A loss grace may outlast the time that the new task has for its start.
             begins_again = stop_first and obstacle.reason is Reason.NODE_DOWN
@@ -267,38 +265,25 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> Cause:
     return held
 
 
-def _take_back_unstarted(context: ServiceContext, task_plan: TaskPlan) -> None:
-    """Give up the new tasks that have not started, in slots where the update has not failed.
-
-    A task may crash just after the update has gone on to the next slot, which keeps its old task.
-    """
+def _give_up_attempts(context: ServiceContext, task_plan: TaskPlan) -> None:
+    """Stop the new tasks of a paused update that must not take over from an old one."""
     for slot in task_plan.slots().values():
-        if (
-            len(slot.active) < 2
-            or not has_running_task(context, slot)
-            or failed_task(context, slot) is not None
-        ):
-            continue
-        clean = updated_tasks(context, slot)
-        if all(task.status.state < TaskState.STARTING for task in clean):
-            for task in clean:
-                task_plan.set_desired_state(task, TaskState.SHUTDOWN)
+        if len(slot.active) > 1 and has_running_task(context, slot):
+            for task in updated_tasks(context, slot):
+                if _is_held_back(context, slot, task):
+                    task_plan.set_desired_state(task, TaskState.SHUTDOWN)
 
 
-def _stop_held_back(context: ServiceContext, task_plan: TaskPlan) -> None:
-    """Stop new tasks that have failed their status check, where the old task still serves.
-
-    Otherwise they would take over unattended, as after a reboot, with nothing to compare them to.
-    Nor is a task tried again beside the old one if it has taken the last memory of its node.
-    """
-    for slot in task_plan.slots().values():
-        tried = (task for task in slot.tasks if task.created_at >= started_at(context.service))
-        is_full = any(tight_updates.is_crowded_out(task, slot.active) for task in tried)
-        for task in slot.active:
-            is_retry = is_full and task.status.state < TaskState.STARTING
-            is_held = is_retry or task.status.reason is Reason.BAD_RESPONSE
-            if is_held and has_running_task(context, slot) and not is_outdated(context, task):
-                task_plan.set_desired_state(task, TaskState.SHUTDOWN)
+def _is_held_back(context: ServiceContext, slot: Slot, attempt: Task) -> bool:
+    if attempt.status.reason is Reason.BAD_RESPONSE:
+        return True  # it would take over unattended, as after a reboot, with nothing to compare to
+    if attempt.status.state >= TaskState.STARTING:
+        return False
+    if failed_task(context, slot) is None:
+        return True  # a task may crash just after the update has gone on to the next slot
+    # A task that has taken the last memory of its node is not tried again beside the old one.
+    tried = (task for task in slot.tasks if task.created_at >= started_at(context.service))
+    return any(tight_updates.is_crowded_out(task, slot.active) for task in tried)
 
 
 class _Gaps:
@@ -355,17 +340,16 @@ def _is_prepared(context: ServiceContext, task: Task) -> bool:
     return task.status.reason in (Reason.NO_ROOM, Reason.PREDECESSOR_STOPPING)
 
 
-def _replace(
-    context: ServiceContext, task_plan: TaskPlan, slot: Slot, *, start_first: bool
-) -> None:
-    kept = slot.active if _is_going_back(context, slot) else _serving(slot)
+def _replace(context: ServiceContext, task_plan: TaskPlan, slot: Slot, kept: list[Task]) -> None:
+    """Give `slot` a new task. The old tasks in `kept` stay until that runs, or is prepared."""
     for task in slot.active:
         if task.id in task_plan.added:
             task_plan.discard(task)
         elif task not in kept:
             task_plan.set_desired_state(task, TaskState.SHUTDOWN)
     if kept:
-        at_once = start_first and not update_order.awaits_volume_check(context.service)
+        service = context.service
+        at_once = is_start_first(service) and not update_order.awaits_volume_check(service)
         add_task(context, task_plan, slot.key, TaskState.RUNNING if at_once else TaskState.READY)
     else:
         fill_slot(context, task_plan, slot.key, task_plan.slots()[slot.key])
@@ -378,12 +362,14 @@ def _is_going_back(context: ServiceContext, slot: Slot) -> bool:
     return task.spec_version is None and any(not is_outdated(context, old) for old in slot.tasks)
 
 
-def _serving(slot: Slot) -> list[Task]:
-    """Return the old tasks of `slot` to keep until the new one runs, or is prepared.
+def _old_tasks_to_keep(context: ServiceContext, slot: Slot) -> list[Task]:
+    """Return the running tasks of `slot`, or else the starting ones.
 
-    These are the running tasks. If no task is running, these are the starting tasks. A task without
-    a node is not kept, because it would compete with the new task for a node.
+    A task without a node would compete with the new task for one. So it is kept only if the new
+    spec has been tried in vain.
     """
+    if _is_going_back(context, slot):
+        return slot.active
     running = [task for task in slot.active if task.status.state is TaskState.RUNNING]
     return running or [task for task in slot.active if not is_unassigned(task)]
 

@@ -112,7 +112,7 @@ def stop_first_in_drains(patch):
 
 
 def allow_each_stop(patch):
-    patch.setattr("manager.orchestrator.node_waits.StopGuard.obstacle", lambda *_: NO_CAUSE)
+    patch.setattr("manager.orchestrator.stop_gate.StopGate.obstacle", lambda *_: NO_CAUSE)
 
 
 def skip_front_trials(patch):

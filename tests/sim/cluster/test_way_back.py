@@ -195,7 +195,9 @@ async def test_a_rollback_says_that_it_undoes_only_a_rotation(cluster):
     assert "replaced secret" in (await cluster.shoal("service rollback web")).stderr
 
 
-@pytest.mark.parametrize("hanging", [[], ["web:unhealthy"], ["web:unhealthy", "web:slow"]])
+@pytest.mark.parametrize(
+    "hanging", [[], ["web:unhealthy"], ["web:unhealthy", "web:unhealthy --force"]]
+)
 async def test_a_service_of_release_0_8_gets_its_marks_and_keeps_its_tasks(cluster, hanging):
     await cluster.shoal("swarm update --upgrade hold")
     [settings] = cluster.view().all(Cluster)
@@ -214,3 +216,17 @@ async def test_a_service_of_release_0_8_gets_its_marks_and_keeps_its_tasks(clust
     await cluster.attempt("service update --image web:crashes web")
     await cluster.shoal("service rollback web")
     await cluster.until(lambda: cluster.running("web") == old, 5)
+
+
+@pytest.mark.parametrize(
+    ("decision", "image"), [("update --update-delay 0s", "web:2"), ("rollback", "web:1")]
+)
+async def test_a_release_is_tried_on_one_replica_first(cluster, decision, image):
+    await cluster.shoal(f"{CREATE} --replicas 3 web:1")
+    await cluster.shoal(f"{UPDATE} --update-delay 24h --image web:2 web")
+    await asyncio.sleep(15)
+    cluster.running("web")[2].exit(1)
+    await asyncio.sleep(15)
+    assert images(cluster) == ["web:2", "web:1", "web:1"]
+    await cluster.shoal(f"service {decision} web")
+    assert images(cluster) == [image] * 3
