@@ -102,10 +102,68 @@ def update_without_spare_node(site: Site, record: Record) -> None:
     _wait_replaced(site, _update(site), 2)
 
 
+def deploy_cautious_trio(site: Site) -> None:
+    update = {"order": "start-first", "failure_action": "rollback"}
+    back = {"parallelism": 0}
+    site.deploy_extra(stacks.extra(0, replicas=3, update_config=update, rollback_config=back))
+
+
+def push_broken_fix(site: Site, record: Record) -> None:
+    _change(site, "--args=python /app 3600")
+    time.sleep(10)
+    _change(site, "--args=false")
+
+    def is_rolled_back() -> bool:
+        status = site.manager.api.get(f"/services/{EXTRA}").get("UpdateStatus", {})
+        return status.get("State") in ("rollback_completed", "rollback_paused")
+
+    wait_until(is_rolled_back, "the rollback ends", 60, POLL_S)
+
+
+def deploy_plain_single(site: Site) -> None:
+    with site.place_at_home():
+        site.deploy_extra(stacks.extra(0))
+
+
+def drain_after_failed_update(site: Site, record: Record) -> None:
+    _change(site, "--reserve-memory=5120G")
+    time.sleep(5)
+    site.shoal("node", "update", "--availability=drain", site.home.name)
+    site.wait_successor(EXTRA, "running")
+    time.sleep(5)  # for the old task to stop
+
+
+def deploy_beside_empty_node(site: Site) -> None:
+    placement = {"constraints": [f"node.hostname != {site.manager.name}"]}
+    with site.place_at_home():
+        site.deploy_extra(stacks.extra(0, placement=placement, restart_policy={"delay": "0s"}))
+
+
+def crash_beside_hung_node(site: Site, record: Record) -> None:
+    """`third` has fewer tasks than `home`, so it would get the successor."""
+    [task], daemon = site.wanted(EXTRA), site.third.daemon
+    if daemon is None:
+        raise LabError(f"the daemon of {site.third.name} does not run")
+    pid = site.pid(task, site.home)
+    daemon.signal(signal.SIGSTOP)
+    try:
+        time.sleep(4)
+        site.home.exec("kill", "-KILL", str(pid))
+        record.mark("crash")
+        _wait_replaced(site, {task["ID"]}, 1)
+        record.mark("successor")
+    finally:
+        daemon.signal(signal.SIGCONT)
+
+
+def _change(site: Site, flag: str) -> None:
+    site.shoal("service", "update", "--detach", "--no-resolve-image", flag, EXTRA)
+
+
 def _update(site: Site) -> set[str]:
     """Begin an update, and return the ids of the old tasks."""
     old = {task["ID"] for task in site.tasks(EXTRA)}
-    site.shoal("service", "update", "--detach", "--no-resolve-image", "--env-add=A=1", EXTRA)
+    _change(site, "--env-add=A=1")
     return old
 
 

@@ -14,6 +14,7 @@ SLOW_S = 1.0  # a request that takes longer has waited for a lost packet
 # The longest allowed failover. It covers two leader elections and the default loss grace, but not
 # the minute that a leader waits for nodes after the whole cluster has restarted.
 FAILOVER_S = 40.0
+RESTART_S = 15.0  # ample for a start, and far less than the minute for which a node may hang
 GAP_S = 5.0  # ample for a small copy and a start, and half of the worker's grace period
 
 # Outcomes, which hold on a computer of any speed
@@ -71,6 +72,11 @@ def one_writer_at_a_time(record: Record) -> Iterator[str]:
 def successor_starts_in_time(record: Record) -> Iterator[str]:
     if record.events["replacement"] > FAILOVER_S:
         yield f"no successor started within {FAILOVER_S:g} s"
+
+
+def crashed_task_is_replaced_in_time(record: Record) -> Iterator[str]:
+    if (took_s := record.events["successor"] - record.events["crash"]) > RESTART_S:
+        yield f"the successor ran {took_s:.1f} s after the crash"
 
 
 def tasks_resume_in_time(record: Record) -> Iterator[str]:
