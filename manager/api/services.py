@@ -25,6 +25,7 @@ from common.model.service import (
     Service,
     ServiceMode,
     ServiceSpec,
+    UpdateConfig,
     UpdateStatus,
 )
 from common.model.stack_run import is_one_off_run
@@ -46,6 +47,7 @@ from manager.routes import protection_warnings, validation
 from manager.specs import defaults, extensions, revisions
 from manager.specs.backup_job_names import backup_job_name, restore_job_name
 from manager.specs.local_volumes import max_concurrent_tasks, volume_mounts
+from manager.store.node_version_checks import cluster_supports
 from manager.store.store import Store, Tx, View
 from manager.volume_rules import replica_changes
 
@@ -290,7 +292,10 @@ def store_new_service(
     """
     full = admission.resolve_spec(tx, spec)
     first = revisions.initial_revision(current_author(), now)
-    made = Service(id=id, spec=full, job_status=_first_run(full, now), revision=first)
+    made = Service(
+        id=id, spec=full, created_at=now, job_status=_first_run(full, now), revision=first
+    )
+    made = _with_order_origin(tx, made, spec)
     _check_volumes(tx, None, made)
     return tx.put(made if auth is None else pull_credentials.with_credentials(made, auth))
 
@@ -316,7 +321,18 @@ def store_service_update(
     if changed is not service:
         forced = service.spec.task_template.force_update != spec.task_template.force_update
         changed = _run_again(changed, now, forced=forced)
+    changed = _with_order_origin(tx, changed, spec)
     return _store_change(tx, service, _with_credentials(changed, service, auth, auth_from))
+
+
+def _with_order_origin(tx: Tx, service: Service, sent: ServiceSpec) -> Service:
+    """Note whether `sent` has named the stored order. Docker's clients expect one in any case."""
+    stored = service.spec.update_config or UpdateConfig()
+    is_default = bool(stored.order) and not (sent.update_config or stored).order
+    revision = revisions.current_revision(service)
+    if is_default == revision.has_default_order or not cluster_supports(tx, "default_order"):
+        return service
+    return replace(service, revision=replace(revision, has_default_order=is_default))
 
 
 def _store_change(tx: Tx, old: Service, new: Service) -> Service:

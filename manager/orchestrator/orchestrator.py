@@ -630,6 +630,7 @@ def _wanted(service: Service) -> tuple[object, ...]:
     return (
         service.spec_version,
         service.previous_spec_version,
+        service.revision is not None and service.revision.has_default_order,
         service.update_status,
         service.job_status,
         service.pending_delete,

@@ -18,7 +18,7 @@ from common.model.service import Service
 from common.model.task import LogDriver, Task, TaskSpec, TaskState
 from common.reason_codes import NO_CAUSE, Cause, Reason
 from manager.control.chunked_iteration import by_age
-from manager.specs import defaults, extensions
+from manager.specs import defaults, extensions, update_order
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.specs.replication_groups import Group
 
@@ -336,7 +336,7 @@ def presumed_stop_time(context: ServiceContext, slot: Slot, task: Task) -> dt.da
     """Return until when `task` may still run although its node is down, or None.
 
     A node that has fallen silent may only be cut off, so it gets the usual grace. A service that
-    asks for stop-first also gets its own `loss_grace`. If it writes to a mount, it gets the time
+    must not run twice also gets its own `loss_grace`. If it writes to a mount, it gets the time
     for an announced shutdown, too, which lasts as long as the node's slowest container.
     """
     node = context.node(task.node_id)
@@ -344,7 +344,7 @@ def presumed_stop_time(context: ServiceContext, slot: Slot, task: Task) -> dt.da
         return None
     if not task.status.state.on_node or _has_run_elsewhere(context, slot, since):
         return None
-    is_exclusive = _asks_for_stop_first(context.service)
+    is_exclusive = update_order.waits_for_loss_grace(context.service)
     if is_exclusive and is_stopping(node) and has_writable_mount(task.spec):
         return unexpired_deadline(context.now, since, defaults.stop_grace(task.spec) + STOP_MARGIN)
     eviction = eviction_time(context, node)
@@ -361,16 +361,12 @@ def unheard_node_grace(context: ServiceContext, node: Node) -> dt.timedelta:
     An election, or a hung daemon that still accepts connections, can put off the moment at which
     the node is marked down. So the `loss_grace` counts before that, too.
     """
-    if node.spec.availability is Availability.DRAIN or not _asks_for_stop_first(context.service):
+    is_unheard = node.status.state is NodeState.UNKNOWN or node.id in context.silent_nodes()
+    if not is_unheard or node.spec.availability is Availability.DRAIN:
         return dt.timedelta()
-    if node.status.state is NodeState.UNKNOWN or node.id in context.silent_nodes():
+    if update_order.waits_for_loss_grace(context.service):
         return extensions.parse_stored(context.service.spec).loss_grace
     return dt.timedelta()
-
-
-def _asks_for_stop_first(service: Service) -> bool:
-    config = service.spec.update_config
-    return config is not None and config.order == "stop-first"
 
 
 def _has_run_elsewhere(context: ServiceContext, slot: Slot, since: dt.datetime) -> bool:

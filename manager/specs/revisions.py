@@ -46,7 +46,7 @@ def with_new_revision(
     old = current_revision(service)
     kept = (*service.revisions, replace(old, packed=_pack(service.spec)))
     proven_at = old.proven_at if has_same_tasks(spec, service.spec) else None
-    new = Revision(number=old.number + 1, at=now, cause=cause, by=by, proven_at=proven_at)
+    new = replace(old, number=old.number + 1, at=now, cause=cause, by=by, proven_at=proven_at)
     return replace(service, spec=spec, revision=new, revisions=_newest(kept, new))
 
 
@@ -57,7 +57,11 @@ def with_restored_revision(
     changed = with_new_revision(service, spec, cause, now, by)
     for source, earlier in history(service):
         if is_same_release(earlier, spec):
-            restored = replace(current_revision(changed), proven_at=source.proven_at)
+            restored = replace(
+                current_revision(changed),
+                proven_at=source.proven_at,
+                has_default_order=source.has_default_order,
+            )
             return replace(changed, revision=restored)
     return changed
 

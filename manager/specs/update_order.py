@@ -10,7 +10,7 @@ from common.model.extension_labels import NETWORK_OF, STACK
 from common.model.service import Service, ServiceSpec
 from common.volumes import service_kind
 from common.volumes.service_kind import classify_service
-from manager.specs import defaults, extensions, local_volumes
+from manager.specs import defaults, extensions, local_volumes, revisions
 
 
 def requests_start_first(spec: ServiceSpec, *, rollback: bool = False) -> bool:
@@ -27,6 +27,15 @@ def is_start_first(service: Service, *, rollback: bool = False) -> bool:
     if not requests_start_first(spec, rollback=rollback):
         return False
     return not (database_volume(service) or _restarts_with_files(service))
+
+
+def waits_for_loss_grace(service: Service) -> bool:
+    """Whether the successor of a task on a lost node starts only when the loss grace has ended."""
+    config = service.spec.update_config
+    is_stored = config is not None and config.order == "stop-first"
+    if is_stored and not revisions.current_revision(service).has_default_order:
+        return True
+    return local_volumes.writes_data(service) and not is_start_first(service)
 
 
 def awaits_volume_check(service: Service) -> bool:

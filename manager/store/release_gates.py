@@ -86,6 +86,11 @@ GATES: dict[str, Gate] = {
         "proven revisions",
         fields={"Service": ("revision.proven_at", "revisions.proven_at")},
     ),
+    "default_order": Gate(
+        "0.9.0",
+        "update orders that were not named",
+        fields={"Service": ("revision.has_default_order", "revisions.has_default_order")},
+    ),
 }
 
 # The store looks for new fields only in these kinds, so that other writes stay cheap.

@@ -9,6 +9,7 @@ import click
 
 from cli.client.client import Client
 from cli.client.errors import ApiError, CliError
+from cli.client.service_specs import read_for_update
 from cli.commands.services.secret import resolve_secret_flags
 from cli.flags import flag_types
 from cli.flags.command_suggestions import move_options_before_image
@@ -101,16 +102,17 @@ def update(ctx: click.Context, /, **_: Any) -> None:
     """
     client: Client = ctx.obj
     flags = explicit_flags(ctx)
-    found = client.get(f"/services/{flags['ref']}")
     dry: str | None = ctx.params["dry_run"]
     if flags.get("rollback"):
         if flags.keys() - {"ref", "rollback", *_SENDING}:
             raise click.UsageError(
                 "--rollback cannot be combined with other changes: roll back first, then update"
             )
+        found = client.get(f"/services/{flags['ref']}")
         login = _rollback_login(client, found, flags)
         _roll_back(client, found, dry, login)
     else:
+        found = read_for_update(client, flags["ref"])
         if "args" in flags:
             flags["args"] = flag_types.split_command("--args", flags["args"])
         _resolve_removals(ctx, found, flags)
@@ -179,7 +181,7 @@ def scale(
             raise click.BadParameter(f"{target!r}: write SERVICE=REPLICAS, as in web=5")
         wanted.append((ref, int(text)))
     for ref, count in wanted:
-        found = client.get(f"/services/{ref}")
+        found = read_for_update(client, ref)
         if not apply_scale_flags(found["Spec"]["Mode"], {"replicas": count}):
             raise CliError(
                 f"{ref} is global and cannot be scaled: it runs one task on each node that matches "

@@ -7,6 +7,7 @@ import click
 
 from cli.client.client import Client
 from cli.client.errors import CliError
+from cli.client.service_specs import read_for_update
 from cli.flags.resolve_image import pin_image_digest, short_image_name
 from cli.output import format as fmt
 from cli.output.command_helpers import pass_client, quiet_wait_option
@@ -47,7 +48,7 @@ def _refresh(client: Client, ref: str, *, with_login: bool, quiet: bool) -> None
     # Imported here, because the import is slow.
     from cli.client.registry_auth import registry_auth_header
 
-    found = client.get(f"/services/{ref}")
+    found = read_for_update(client, ref)
     if "paused" in (found.get("UpdateStatus") or {}).get("State", ""):
         raise CliError(f"its last update is paused; for what to do, run: shoal why {ref}")
     spec = copy.deepcopy(found["Spec"])

@@ -8,6 +8,7 @@ import click
 
 from cli.client.client import Client
 from cli.client.errors import CliError
+from cli.client.service_specs import read_for_update
 from cli.commands.stacks.stack_services import fetch_stack_services, is_job, select_services
 from cli.commands.stacks.stack_stop import start_alone
 from cli.output import format as fmt
@@ -62,7 +63,7 @@ def restart(
 
 
 def _force_update(client: Client, id: str, *, is_dry: bool) -> None:
-    found = client.get(f"/services/{id}")
+    found = read_for_update(client, id)
     template, version = found["Spec"]["TaskTemplate"], found["Version"]["Index"]
     template["ForceUpdate"] = template.get("ForceUpdate", 0) + 1
     path = f"/services/{id}/update"

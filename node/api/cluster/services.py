@@ -146,6 +146,8 @@ def _service_json(service: Service) -> dict[str, Any]:
     """Return a service in the form of Docker's API, without its revisions and credentials."""
     shown = replace(service, revision=None, revisions=(), credentials=())
     plain: dict[str, Any] = to_builtins(shown)
+    if service.revision is not None and service.revision.has_default_order:
+        plain["HasDefaultOrder"] = True  # so that our command does not send it back as a named one
     return plain
 
 

@@ -9,6 +9,8 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.reason_codes import Reason
+from manager.specs import update_order
+from tests.sim.cluster.steps import placing_on
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.registry import Program
 from tests.support.waiting import until
@@ -537,3 +539,46 @@ async def test_the_plan_of_a_drain_is_the_same_while_another_replica_starts_agai
             next(one for one in cluster.running("web") if one.machine.name == "w1").exit(1)
             await asyncio.sleep(10)
         assert (await cluster.attempt("node drain --dry-run w2")).output == before
+
+
+@pytest.mark.parametrize(
+    ("options", "waits"),
+    [
+        ("--update-monitor 1s", False),
+        ("--update-monitor 1s --update-order stop-first", True),
+        ("--mount type=bind,src=SHARED,dst=/data", True),
+        ("--mount type=bind,src=SHARED,dst=/data --update-order start-first", False),
+        ("--mount type=bind,src=SHARED,dst=/data,readonly", False),
+        ("--mount type=bind,src=SHARED,dst=/var/log/web", False),
+        ("--mount src=cache,dst=/var/cache/web", False),
+    ],
+)
+async def test_an_update_waits_for_the_loss_grace_if_two_tasks_must_not_run(options, waits):
+    async with simulated_cluster(workers=1) as cluster:
+        options = options.replace("SHARED", str(cluster.shared))
+        async with placing_on(cluster, "w1"):
+            rules = "--label shoal.volumes=anywhere --loss-grace 5m"
+            await cluster.shoal(f"service create --name web {rules} {options} web:1")
+        await cluster.shoal("service scale web=1")
+        cluster["w1"].cut_off()
+        await asyncio.sleep(15)
+        await cluster.shoal("service update --detach --image web:2 web")
+        await asyncio.sleep(30)
+        assert ("web:2" not in images(cluster)) is waits
+
+
+async def test_a_default_order_can_be_named_later_and_a_rollback_remembers_that():
+    async with simulated_cluster() as cluster:
+
+        def waits():
+            return update_order.waits_for_loss_grace(cluster.view().find(Service)[0])
+
+        await cluster.shoal("service create --name web --update-monitor 1s web:1")
+        await cluster.shoal("service update --image web:2 web")
+        assert not waits()
+        await cluster.shoal("service update --image web:3 --update-order stop-first web")
+        assert waits()
+        await cluster.shoal("service rollback web")
+        assert not waits()
+        await cluster.shoal("service update --update-order stop-first web")
+        assert waits()
