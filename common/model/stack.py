@@ -98,7 +98,7 @@ class LeftoverVariables(Model, frozen=True, kw_only=True):
     """The variables of a removed stack, which stay with its volumes."""
 
     inputs: StackInputs
-    readers: tuple[str, ...] = ()  # the `caller_key` of those who have deployed that stack
+    readers: tuple[str, ...] = ()  # the `caller_key` of those who have deployed or removed it
 
 
 class Stack(Object, frozen=True, kw_only=True):

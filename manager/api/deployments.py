@@ -383,6 +383,7 @@ class Deployments:
         proposal = self._prepare_rollback(tx, target, request)
         review = losses.review_proposal(tx, proposal)
         if is_automatic:
+            returning_stacks.check_same_project(history.list_deployments(tx, stack)[0], target)
             data_losses.check_automatic_rollback(tx, review.spec)
         _free_proxy_ports(tx, review.spec)
         # The specs of `target` were authorized, but not with other variables.

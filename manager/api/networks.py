@@ -10,6 +10,7 @@ from common.errors import Conflict, Forbidden, Invalid, NotFound, NotSupported
 from common.ids import IdGenerator
 from common.model.caller_context import non_admin_caller
 from common.model.cluster import Cluster, overlapping_node_subnets
+from common.model.extension_labels import STACK
 from common.model.network import (
     ENCRYPTED,
     INGRESS,
@@ -32,6 +33,7 @@ from manager.allocator.host_networks import host_networks
 from manager.allocator.vni import VNI_LAST, VNI_LOWEST, requested_vni
 from manager.api import ingress_network, validate
 from manager.api.services import PREDEFINED
+from manager.deployments import removed_stacks
 from manager.queries import visibility
 from manager.queries.lookup import find_network
 from manager.store.store import Store, Tx, View
@@ -144,6 +146,8 @@ class Networks:
             network = find_network(tx, ref)
             _check_unused(tx, network)
             tx.put(replace(network, pending_delete=True))
+            # `docker stack rm` removes the networks last.
+            removed_stacks.retire_if_empty(tx, network.spec.labels.get(STACK, ""))
 
         await self._store.update(write)
 

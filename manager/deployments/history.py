@@ -228,7 +228,7 @@ def rollback_target(history: Sequence[Deployment], stack: str, number: int) -> D
         if not may_read_deployment(found, non_admin_caller()):
             raise Invalid(
                 f"deployment {found.number} is from before the removal of stack {stack}; ask an "
-                "admin, or somebody who had deployed the stack by then"
+                "admin, or somebody who had deployed or removed the stack by then"
             )
         if left := [step.name for step in found.steps if step.is_one_time and not step.is_ready]:
             raise Invalid(

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from common.model.audit import caller_key
 from common.model.base import Annotations
-from common.model.caller_context import non_admin_caller
+from common.model.caller_context import current_caller, non_admin_caller
 from common.model.deployment import OVERTAKEN, RUNNING, Deployment
 from common.model.secret import Config, Secret
 from common.model.service import Service
@@ -42,6 +42,13 @@ def retire(tx: Tx, stack: Stack) -> None:
         tx.delete(Stack, stack.id)
     else:
         tx.put(Stack(id=stack.id, spec=Annotations(name=name), leftover=leftover))
+
+
+def retire_if_empty(tx: Tx, name: str) -> None:
+    """Retire a stack whose last object has gone, while the caller who removed that is known."""
+    for stack in tx.find(Stack, name=name):
+        if not stack.is_removed and stack.spec.name not in stack_names(tx):
+            retire(tx, stack)
 
 
 def _suspend_history(tx: Tx, name: str, readers: tuple[str, ...]) -> None:
@@ -174,9 +181,12 @@ def _leftover_after_removal(view: View, stack: Stack) -> LeftoverVariables | Non
 
 
 def _readers(view: View, stack: Stack) -> set[str]:
+    """Return those who have deployed the stack, and who removes it. All of them could read it."""
     readers = {
         caller_key(past.via, past.by) for past in view.find(Deployment, stack=stack.spec.name)
     }
+    if (remover := current_caller()) is not None:
+        readers.add(caller_key(remover.via, remover.name))
     files = stack.inputs.files if stack.inputs is not None else ()
     return readers.union(line.stored_by for file in files for line in file.variables) - {""}
 

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from common.errors import Conflict
 from common.model.base import Annotations
 from common.model.deployment import Deployment
 from common.model.secret import Secret
@@ -93,3 +94,26 @@ def forget_pruned_services(tx: Tx, whole: StackSpec) -> None:
         stored = replace(stored, at_removal=replace(stored.at_removal, services=services))
         tx.put(replace(past, packed=contents.pack(stored)))
         absent = absent_services(tx, whole.name)
+
+
+def check_same_project(failed: Deployment, target: Deployment) -> None:
+    """Raise Conflict if the rollback of `failed` may start another project, which was removed."""
+    if target.readers is None:
+        return
+    if not _is_same_project(contents.unpack(target).stack, contents.unpack(failed).stack):
+        raise Conflict(
+            f"deployment {target.number} is from before the removal of {target.stack}, and may be "
+            f"of another project; to start it anyway: shoal stack rollback {target.stack}"
+        )
+
+
+def _is_same_project(old: StackSpec, new: StackSpec) -> bool:
+    """Many projects have a `web` and a `db`, so their names count only in the same checkout."""
+    if old.inputs and new.inputs and old.inputs.directory == new.inputs.directory:
+        return not {spec.name for spec in old.services}.isdisjoint(s.name for s in new.services)
+    before, now = _programs(old), _programs(new)
+    return before <= now or now <= before
+
+
+def _programs(stack: StackSpec) -> set[tuple[str, str]]:
+    return {(spec.name, image_repository(spec.task_template)) for spec in stack.services}

@@ -183,14 +183,24 @@ def logs(
     help="Do not ask. Ignore missing stacks, and old copies of volumes on nodes that are down.",
 )
 @click.option("-y", "--yes", is_flag=True, help="Do not ask before removing volumes.")
+@click.option("-d", "--detach", is_flag=True, help="Do not wait until the tasks have ended.")
 @timeout_option
 @ignored_flags("--remove-orphans")
 @click.argument("names", metavar="STACK...", nargs=-1, required=True)
 @pass_client
 def remove(
-    client: Client, volumes: bool, force: bool, yes: bool, timeout: int, names: tuple[str, ...]
+    client: Client,
+    /,
+    volumes: bool,
+    force: bool,
+    yes: bool,
+    detach: bool,
+    timeout: int,
+    names: tuple[str, ...],
 ) -> None:
     """Remove stacks and all their objects, except volumes.
+
+    Returns when the tasks have ended, but waits for no node that is down.
 
     The stored variables stay as long as the volumes. --volumes asks for confirmation on a terminal.
     It keeps external volumes, and those that other services use. If it cannot remove one, the exit
@@ -198,6 +208,10 @@ def remove(
     """
     from cli.commands.stacks import stack_removal
 
+    if volumes and detach:
+        raise click.UsageError(
+            "--volumes has to wait until the tasks have ended; leave out --detach"
+        )
     client.require_shoal_daemon()
     stack_removal.check_names(client, names)
     if timeout:
@@ -208,6 +222,8 @@ def remove(
     if force:
         act = functools.partial(stack_removal.remove_if_present, act)
     for_each_ref(names, functools.partial(act, client), say=None)
+    if not (detach or volumes):  # only now, so that the stacks stop at the same time
+        stack_removal.wait_ended(client, *names)
 
 
 def _services(client: Client, name: str, wanted: tuple[str, ...] = ()) -> list["Service"]:

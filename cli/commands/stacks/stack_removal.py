@@ -132,7 +132,7 @@ def remove_with_volumes(client: Client, stack: str, *, is_confirmed: bool, force
         is_begun = before or _remaining_tasks(client, stack)
         if not is_begun:
             raise
-    _wait_ended(client, stack)
+    wait_ended(client, stack)
     copies = client.get("/shoal/volumes", filters={"stack": [stack]})["Volumes"]
     errors, may_pass = [], False
     for name in dict.fromkeys(copy["Volume"] for copy in copies if copy["Stack"] == stack):
@@ -235,10 +235,15 @@ def _places(copies: Copies) -> str:
     )
 
 
-def _wait_ended(client: Client, stack: str) -> None:
+def wait_ended(client: Client, *stacks: str) -> None:
+    """Return when the removed `stacks` have no task left on a node that is up."""
+
+    def count() -> int:
+        return sum(_remaining_tasks(client, stack) for stack in set(stacks))
+
     show = StatusLine()
     has_waited = False
-    while left := read_from_leader(client, lambda: _remaining_tasks(client, stack)):
+    while left := read_from_leader(client, count):
         has_waited = True
         show.update(f"waiting for {fmt.pluralize(left, 'task')} to end")
         time.sleep(POLL_S)

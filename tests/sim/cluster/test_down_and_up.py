@@ -1,10 +1,12 @@
 """What outlasts `stack down`, the order in which it stops, and the jobs of `stack env set`."""
 
+import pytest
+from msgspec.structs import replace
+
 from common.model.deployment import Deployment
-from common.model.node import NodeState
 from common.model.secret import Secret
 from common.model.stack import Stack
-from tests.sim.cluster.steps import deploy, in_checkout, output_of, until_node
+from tests.sim.cluster.steps import deploy, deploy_role, in_checkout, output_of
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import only_process
 from tests.support.cluster.registry import Program
@@ -126,8 +128,7 @@ async def test_a_dependent_on_a_dead_node_holds_up_no_removal():
         db, _ = await deploy_worker(cluster, deploy=placed, stop_grace_period="1h")
         cluster["w1"].power_off()
         await cluster.shoal("stack down shop")
-        await until_node(cluster, "w1", NodeState.DOWN)
-        await cluster.until(lambda: not db.is_running)
+        assert not db.is_running
 
 
 async def test_a_new_value_runs_only_its_own_jobs_and_no_skipped_migration():
@@ -155,3 +156,69 @@ async def test_a_new_value_runs_only_its_own_jobs_and_no_skipped_migration():
             assert [len(old), len(new), len(setup)] == runs, change
             assert only_process(cluster, "shop_web").env["KEY"] == "b"
         assert "values of BUCKET, KEY, TAG are deleted" in await output_of(cluster, "stack rm shop")
+
+
+@pytest.mark.parametrize(
+    "removals",
+    [["stack down shop"], ["service rm shop_db", "network rm shop_default"]],
+    ids=["shoal", "docker"],
+)
+async def test_whoever_has_removed_a_stack_gets_its_keys_back(removals):
+    async with simulated_cluster() as cluster:
+        cluster.write({".env": "KEY=first"})
+        db = DB | {"environment": ["POSTGRES_PASSWORD=$KEY"]}
+        await deploy(cluster, "shop", {"db": db}, volumes=["data"])
+        await cluster.shoal("stack env set --accept-losses shop KEY=rotated")
+        ci = deploy_role("shop")
+        for line in removals:
+            await cluster.shoal(line, caller=ci)
+        assert await cluster.settle()
+        later = replace(ci, name="later")
+        assert "rotated" not in await output_of(
+            cluster, "stack env export shop", caller=later, code=1
+        )
+        await cluster.shoal("stack up shop", caller=ci)
+        assert only_process(cluster, "shop_db").env["POSTGRES_PASSWORD"] == "rotated"
+        assert len(cluster.view().find(Deployment)) == 3
+
+
+@pytest.mark.parametrize(
+    ("checkout", "name", "image", "returns"),
+    [
+        ("blog", "blog", "blog:2", False),
+        ("blog", "web", "blog:2", False),
+        ("shop", "blog", "blog:2", False),
+        ("clone", "web", "web:2", True),
+        ("shop", "web", "moved/web:2", True),
+    ],
+)
+async def test_only_its_own_failure_starts_a_removed_project(checkout, name, image, returns):
+    async with simulated_cluster() as cluster:
+        cluster.registry.push(image, Program(exits_after_s=0.5, exit_code=1))
+        with in_checkout(cluster, "shop"):
+            await deploy(cluster, "shop", {"db": DB, "web": {"image": "web:1"}}, volumes=["data"])
+        await cluster.shoal("stack down shop")
+        services = {name: {"image": image}} | ({"db": DB} if name == "web" else {})
+        with in_checkout(cluster, checkout):
+            said = await deploy(
+                cluster, "--rollback-on-failure shop", services, volumes=["data"], code=1
+            )
+        assert ("web:1" in {process.image for process in cluster.running()}) == returns
+        assert ("shoal stack rollback shop" in said) != returns
+
+
+@pytest.mark.parametrize("sender", [{}, {"caller": deploy_role("shop")}], ids=["admin", "role"])
+async def test_a_removal_returns_when_the_tasks_have_ended(sender):
+    async with simulated_cluster() as cluster:
+        await deploy_worker(cluster)
+        await cluster.shoal("stack rm shop", **sender)
+        assert not cluster.running()
+        await cluster.shoal("volume rm shop_data")
+
+
+async def test_a_detached_removal_returns_at_once():
+    async with simulated_cluster() as cluster:
+        db, _ = await deploy_worker(cluster)
+        assert "leave out --detach" in await output_of(cluster, "stack rm -d -v shop", code=2)
+        await cluster.shoal("stack rm --detach shop")
+        assert db.is_running

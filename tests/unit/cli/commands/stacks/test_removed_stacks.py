@@ -170,8 +170,8 @@ def test_only_those_who_have_deployed_the_stack_get_its_variables(team):
     team.role, team.caller = "deploy", "ci"
     team.enter("clone", {"compose.yaml": COMPOSE.replace("web:1", "web:2")})
     team.run("stack deploy s")
+    assert "variables stay" in remove(team)
     team.caller = "other"
-    assert "variables stay" not in remove(team)
     assert "not found" in team.run("stack env export s", fails=True)
     team.enter("other", {"compose.yaml": "services: {web: {image: w, environment: [A=$HOOK]}}"})
     team.run("stack deploy s")
