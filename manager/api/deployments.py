@@ -50,7 +50,13 @@ from manager.api import (
     stack_variables,
 )
 from manager.api.legacy_network_mode import keep_sidecars
-from manager.api.stacks import StackChanges, Stacks, put_service, remove_stack_object
+from manager.api.stacks import (
+    StackChanges,
+    Stacks,
+    put_service,
+    remove_services,
+    remove_stack_object,
+)
 from manager.audit.change_recorder import record_changes
 from manager.deployments import (
     contents,
@@ -62,6 +68,7 @@ from manager.deployments import (
     history,
     left_out_services,
     losses,
+    partial_rollbacks,
     pinned_versions,
     removed_stacks,
     replica_counts,
@@ -220,9 +227,20 @@ class Deployments:
         )
 
     def _prepare_rollback(
-        self, view: View, target: Deployment, request: RollbackRequest
+        self,
+        view: View,
+        target: Deployment,
+        request: RollbackRequest,
+        *,
+        is_automatic: bool = False,
     ) -> Proposal:
-        spec = stack_variables.with_approvals(view, contents.rollback_spec(view, target))
+        spec, start = contents.rollback_spec(view, target), False
+        if is_automatic:
+            deployments = history.list_deployments(view, target.stack)
+            returning_stacks.check_same_project(deployments[0], target)
+            spec = partial_rollbacks.narrow(view, spec, deployments)
+            start = any(step.starts for step in deployments[0].steps)
+        spec = stack_variables.with_approvals(view, spec)
         if request.stack is not None:  # that of `target`, with other variables
             legacy_bind_paths.check_binds_keep_data(view, request.stack)
             spec = contents.with_data_of(request.stack, spec)
@@ -235,6 +253,8 @@ class Deployments:
             request_id=request.request_id,
             author=request.author,
             notes=target.notes,
+            prune=spec.left_out is None,
+            start=start,
         )
         return Proposal(asked, target, is_chosen=bool(request.to))
 
@@ -380,10 +400,9 @@ class Deployments:
     ) -> _StartResult:
         """An automatic rollback asks nobody: the sender of the failed deployment has agreed."""
         target = _rollback_target(tx, stack, request)
-        proposal = self._prepare_rollback(tx, target, request)
+        proposal = self._prepare_rollback(tx, target, request, is_automatic=is_automatic)
         review = losses.review_proposal(tx, proposal)
         if is_automatic:
-            returning_stacks.check_same_project(history.list_deployments(tx, stack)[0], target)
             data_losses.check_automatic_rollback(tx, review.spec)
         _free_proxy_ports(tx, review.spec)
         # The specs of `target` were authorized, but not with other variables.
@@ -485,12 +504,16 @@ class Deployments:
         keep_scale = replica_counts.services_keeping_scale(tx, spec.name, unnumbered)
         spec = replica_counts.with_current_replicas(tx, spec, keep_scale)
         wanted = _copy(tx)
-        parts = self._rehearse(wanted, spec, prune=prune)
+        parts: StackChanges = ()
+        if target is not None and spec.left_out is not None:
+            parts = remove_services(wanted, partial_rollbacks.dropped_services(tx, spec))
+        parts += self._rehearse(wanted, spec, prune=prune)
         stack = contents.omit_autoscaled_replicas(contents.snapshot_stack(wanted, spec.name), spec)
         if cluster_supports(tx, "partial_deployments"):
             stack = pinned_versions.pin_old_versions(wanted, stack)
         named = {service.name for service in spec.services}
         unpruned = {service.name for service in stack.services} - named
+        unnumbered = tuple(name for name in unnumbered if name not in unpruned)
         unnumbered += replica_counts.services_keeping_scale(tx, spec.name, sorted(unpruned))
         return _Rehearsal(spec, wanted, parts, stack, unnumbered, keep_scale)
 

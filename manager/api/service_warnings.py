@@ -52,6 +52,7 @@ def collect_warnings(
     if has_default_order or not _names_order(service.spec):
         gaps = _gap_warnings(view, service) or _long_stop_warnings(view, service)
     return [
+        *(() if lists_losses else _stopped_warnings(service)),  # a deployment ends with that
         *_backup_warnings(view, service),
         *_backup_interval_warnings(view, service),
         *_stopped_run_warnings(view, service),
@@ -68,6 +69,15 @@ def collect_warnings(
         *ephemeral_data.warnings(view, service),
         *container_names.warnings(view, service),
     ]
+
+
+def _stopped_warnings(service: Service) -> list[str]:
+    """Docker's client knows no stopped services, and would wait for tasks without a word."""
+    if service.stopped_at is None:
+        return []
+    name, stack = service.spec.name, service.spec.labels.get(extension_labels.STACK, "")
+    start = f"shoal stack start {stack} {name.removeprefix(f'{stack}_')}"
+    return [f"{name} is stopped, so no task runs until you start it: {start}"]
 
 
 def _names_order(spec: ServiceSpec) -> bool:

@@ -503,6 +503,12 @@ def _remove_others(
             yield _part(part, "remove")
 
 
+def remove_services(tx: Tx, unwanted: Sequence[Service]) -> StackChanges:
+    for service in unwanted:
+        remove_stack_object(tx, service)
+    return tuple(_part(service, "remove") for service in unwanted)
+
+
 def remove_stack_object(tx: Tx, part: StackObject) -> None:
     """Remove an object of a stack. Raises Conflict if it is in use."""
     match part:

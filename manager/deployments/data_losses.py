@@ -75,7 +75,8 @@ def check_automatic_rollback(view: View, spec: StackSpec) -> None:
     deployments = history.list_deployments(view, spec.name)
     target = history.rollback_target(deployments, spec.name, 0)
     skipped = [one for one in deployments[1:] if one.number > target.number]
-    for old in _Comparison(view, spec, prune=True).state_left_by_rollback():
+    after = replace(spec, services=(*spec.services, *(spec.left_out or ())))
+    for old in _Comparison(view, after, prune=True).state_left_by_rollback():
         if any(_has_served_with(deployment, old) for deployment in skipped):
             raise Conflict(
                 f"{old.service} would go on without its data in volume {old.record}; to go back "

@@ -20,6 +20,7 @@ from common.reason_codes import Reason
 from manager.diagnosis.advice import REASONS_MAX, format_names, service_update_command
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.route_probes import PAUSE_S, QUICK_S, concerns_proxy
+from manager.queries import sidecars
 from manager.queries.nodes import hostname_or_id
 from manager.routes import maintenance, proxy_service, validation
 from manager.routes.listing import service_routes
@@ -107,7 +108,7 @@ def traffic_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     """Yield the services whose visitors keep getting errors."""
     if snapshot.routes is None:
         return
-    traffic = snapshot.routes.traffic
+    traffic, pages = snapshot.routes.traffic, snapshot.routes.pages
     for service in snapshot.routes.services:
         tasks = snapshot.view.find(Task, service_id=service.id)
         starts = [one.updated_at for one in tasks if one.status.state is TaskState.RUNNING]
@@ -115,6 +116,7 @@ def traffic_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
             route.name: found
             for route in service_routes(service)
             if starts and route.check != routes.CHECK_OFF
+            if not _awaits_stopped_sidecar(snapshot.view, service, _last_value(pages, route.name))
             if (found := _own_errors(snapshot, traffic, service, route.name, min(starts)))
         }
         if failing:
@@ -298,6 +300,8 @@ def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words
             + "replace the proxy's tasks: "
             + service_update_command(proxy, "--force"),
         )
+    if _awaits_stopped_sidecar(view, service, route):
+        return None
     if route.answer == routes.NO_TASK:
         return (
             f"its tasks run, but the proxy cannot connect to their port {route.port}",
@@ -306,6 +310,13 @@ def _cause(view: View, service: Service, route: RouteStatus) -> tuple[str, Words
             + guess(f"name its port in the label {extension_labels.ROUTE}"),
         )
     return _response_cause(service, route)
+
+
+def _awaits_stopped_sidecar(view: View, service: Service, route: RouteStatus | None) -> bool:
+    """Whether the route's port is closed, and may be a sidecar's. See `stopped_stacks.py`."""
+    if route is None or route.answer != routes.NO_TASK:
+        return False
+    return any(sidecar.stopped_at for sidecar in sidecars.sidecars_of(view, service.spec))
 
 
 def _response_cause(service: Service, route: RouteStatus) -> tuple[str, Words] | None:

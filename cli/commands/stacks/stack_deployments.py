@@ -234,7 +234,10 @@ def _failure(client: Client, stack: str, deployment: Deployment, how: WaitOption
             raise output.deployment_error(client, stack, back, is_automatic=True)
     except CliError as second:
         return CliError(f"{error}\nIts rollback has not succeeded: {second}")
-    return CliError(f"{error}\nThe stack runs deployment {back['RollbackTo']} again. {_DATA}")
+    outcome = f"The stack runs deployment {back['RollbackTo']} again."
+    if stopped := sorted(back.get("Stopped", ())):
+        outcome += f" Stopped: {', '.join(stopped)}."
+    return CliError(f"{error}\n{outcome} {_DATA}")
 
 
 def _show_end(

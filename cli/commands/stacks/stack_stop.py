@@ -1,6 +1,6 @@
 """Implements `shoal stack stop` and `stack start`."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import click
@@ -12,9 +12,10 @@ from cli.flags.option_groups import combine_options
 from cli.flags.stop_timeout import check_grace_periods, timeout_option
 from cli.output import format as fmt
 from cli.output.command_helpers import pass_client
-from cli.waiting.manager_retry import ask_leader
+from cli.waiting.manager_retry import ask_leader, read_from_leader
 from cli.waiting.service_progress import raise_unless_ready
 from cli.waiting.stack_progress import wait_deployed
+from common.model.extension_labels import STACK
 
 _parameters = combine_options(
     click.option("-d", "--detach", is_flag=True, help="Do not wait for the tasks."),
@@ -76,3 +77,32 @@ def _request(
         # With `rollback`, an update that has failed earlier does not count against this command.
         report = wait_deployed(client, answer["Services"], timeout_s=0, quiet=quiet, rollback=True)
         raise_unless_ready(client, report)
+        if verb == "stop":
+            left = read_from_leader(
+                client, lambda: _unstopped_tasks(client, stack, answer["Services"])
+            )
+            fmt.show_warnings({"Warnings": left})
+
+
+def _unstopped_tasks(client: Client, stack: str, ids: Collection[str]) -> list[str]:
+    """Name the tasks that the stop has not waited for, because their nodes are down."""
+    labelled = {"label": [f"{STACK}={stack}"]}
+    tasks = [
+        task
+        for task in client.get("/tasks", filters=labelled)
+        if task["ServiceID"] in ids and task["Status"]["State"] in ("starting", "running")
+    ]
+    if not tasks:
+        return []
+    names = {each["ID"]: each["Spec"]["Name"] for each in client.get("/services", filters=labelled)}
+    down = {
+        node["ID"]: node["Description"]["Hostname"]
+        for node in client.get("/nodes")
+        if node["Status"]["State"] != "ready"
+    }
+    return sorted(
+        f"task {names[task['ServiceID']]}.{task.get('Slot') or task['NodeID']} may still run, "
+        f"because its node {down[task['NodeID']]} is down; it stops when that is back"
+        for task in tasks
+        if task["NodeID"] in down and task["ServiceID"] in names
+    )

@@ -15,6 +15,7 @@ from node.api.server import hijack
 from tests.sim.cluster.steps import JOB, deploy, deploy_role, in_checkout, output_of
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import only_process, services
+from tests.support.cluster.registry import Program
 
 DOCKERFILE = 'FROM scratch\nCOPY Dockerfile /\nCMD ["serve"]\n'
 
@@ -160,3 +161,29 @@ async def test_an_inactive_service_is_looked_up_like_its_stack(
     for flag, when in (("", deployed), (f"--resolve-image {other}", other)):
         output = await output_of(cluster, f"stack run {flag} shop seed")
         assert ("seed:1" in output) == (when == "always")
+
+
+def images(cluster):
+    return sorted(process.image for process in cluster.running())
+
+
+async def test_the_rollback_of_one_service_undoes_nothing_else(cluster):
+    cluster.registry.push("web:2", Program(exits_after_s=0.5, exit_code=1))
+    write_release(cluster, 1)
+    await cluster.shoal("stack deploy shop", env={"TAG": "1"})
+    await cluster.shoal("service update --image worker:hotfix shop_worker")
+    await cluster.shoal("service scale shop_worker=2")
+    workers = cluster.running("shop_worker")
+    write_release(cluster, 2)
+    file = json.loads((cluster.project / "compose.yaml").read_text())
+    file["services"]["cache"] = {"image": "cache:1"}
+    cluster.write({"compose.yaml": json.dumps(file)})
+    said = await output_of(cluster, "stack deploy --rollback-on-failure shop web cache", code=1)
+    assert "runs deployment 1 again" in said
+    assert await cluster.settle()
+    assert cluster.running("shop_worker") == workers
+    assert only_process(cluster, "shop_web").read("/run/secrets/key") == "key1"
+
+    await cluster.shoal("stack env set shop LEVEL=debug")
+    assert images(cluster) == ["web:1", "worker:hotfix", "worker:hotfix"]
+    assert {process.read("/run/secrets/key") for process in cluster.running()} == {"key1"}

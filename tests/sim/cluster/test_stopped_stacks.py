@@ -308,3 +308,74 @@ async def test_start_after_a_failed_release_brings_back_what_ran(broken, restart
         assert f"shoal why shop_{broken}" in await output_of(cluster, "stack start shop")
         await asyncio.sleep(20)
         assert own_files(cluster) == files
+
+
+@pytest.mark.parametrize("broken", ["migrate", "db"])
+async def test_an_automatic_rollback_starts_what_the_deployment_was_to_start(broken):
+    async with simulated_cluster() as cluster:
+        await deploy_shop(cluster)
+        cluster.registry.push("broken:1", Program(exits_after_s=1, exit_code=1))
+        await cluster.shoal("stack stop shop")
+        release = SHOP | {broken: SHOP[broken] | {"image": "broken:1"}}
+        release["web"] = SHOP["web"] | {"image": "web:2"}
+        flags = "--accept-losses --rollback-on-failure shop"
+        said = await deploy(cluster, flags, release, volumes=["data"], code=1)
+        assert "The stack runs deployment 1 again" in said
+        assert [process.image for process in running(cluster)] == ["db:latest", "web:latest"]
+
+
+async def test_the_rollback_of_one_service_starts_no_other():
+    async with simulated_cluster() as cluster:
+        await deploy_shop(cluster, queue={"image": "queue"})
+        cluster.registry.push("broken:1", Program(exits_after_s=1, exit_code=1))
+        await cluster.shoal("stack stop shop")
+        release = SHOP | {"migrate": SHOP["migrate"] | {"image": "broken:1"}}
+        said = await deploy(
+            cluster, "--rollback-on-failure shop web", release, volumes=["data"], code=1
+        )
+        assert "Stopped: shop_queue." in said
+        assert names(running(cluster)) == ["db", "web"]
+
+
+async def test_a_change_by_dockers_api_says_how_to_start_the_service():
+    async with simulated_cluster() as cluster:
+        await deploy_shop(cluster)
+        await cluster.shoal("stack stop shop web")
+        api = cluster.manager.api.services
+        web = services(cluster)["shop_web"]
+        [warning] = await api.compute_warnings(web, cluster.view())
+        assert warning.endswith(": shoal stack start shop web")
+        assert warning in await output_of(cluster, "service scale -d shop_web=2")
+        assert "stack start" not in await output_of(cluster, "stack plan shop")
+        assert "stack start" not in await output_of(cluster, "stack deploy shop")
+
+
+@pytest.mark.parametrize("fault", ["freeze_daemon", "kill_daemon"])
+async def test_a_stop_names_the_task_that_it_could_not_stop(fault):
+    async with simulated_cluster(workers=1) as cluster:
+        placed = {"placement": {"constraints": ["node.hostname==w1"]}}
+        await deploy(
+            cluster, "shop", {"web": {"image": "web", "deploy": placed}, "db": {"image": "db"}}
+        )
+        getattr(cluster["w1"], fault)()
+        said = await output_of(cluster, "stack stop shop")
+        assert names(running(cluster)) == ["web"]
+        assert "Warning: task shop_web.1 may still run" in said
+        assert "shop_db.1" not in said
+
+
+async def test_a_stopped_sidecar_behind_the_route_of_its_owner_is_no_error():
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("vpn:1", Program(ports=()))
+        route = {"labels": {"shoal.route": "shop.test:80"}}
+        vpn = {"image": "vpn:1", "ports": ["8080:80"], "deploy": route}
+        await deploy(
+            cluster, "shop", {"vpn": vpn, "app": {"image": "app", "network_mode": "service:vpn"}}
+        )
+        await cluster.shoal("stack stop shop app")
+        for _ in range(120):
+            cluster.proxies.visit("shop.test", times=5)
+            await asyncio.sleep(1)
+        said = await output_of(cluster, "why --check")
+        assert "shoal stack start shop" in said
+        assert "0.0.0.0" not in said

@@ -1,0 +1,55 @@
+"""Limits the automatic rollback of a partial deployment to its own services. Does no I/O."""
+
+from collections.abc import Iterable, Sequence
+
+from msgspec.structs import replace
+
+from common.model import project_mounts
+from common.model.deployment import Deployment
+from common.model.service import Service, ServiceSpec
+from common.model.stack import StackSpec
+from manager.deployments import contents
+from manager.queries.stacks import stack_objects
+from manager.store.view import View
+
+
+def narrow(view: View, whole: StackSpec, history: Sequence[Deployment]) -> StackSpec:
+    """Return the part of the rollback `whole` that undoes the newest deployment of `history`."""
+    failed = history[0]
+    if not failed.left_out:
+        return whole
+    own = {step.name for step in failed.steps}
+    services = tuple(spec for spec in whole.services if spec.name in own)
+    present = contents.snapshot_stack(view, whole.name).services
+    files = _files_of(services)
+    files.update((part.kind, part.name) for part in contents.unpack(failed).parts)
+    attached = {each.target for spec in services for each in spec.task_template.networks}
+    # The compose file and the variables keep what was deployed for the others meanwhile.
+    before = contents.unpack(history[1]).stack
+    return replace(
+        before,
+        services=services,
+        left_out=tuple(spec for spec in present if spec.name not in own),
+        networks=tuple(network for network in whole.networks if network.name in attached),
+        secrets=tuple(secret for secret in whole.secrets if ("secret", secret.name) in files),
+        configs=tuple(config for config in whole.configs if ("config", config.name) in files),
+        credentials={name: login for name, login in whole.credentials.items() if name in own},
+    )
+
+
+def dropped_services(view: View, spec: StackSpec) -> list[Service]:
+    """Return the services that the failed deployment has created. `spec` is from `narrow`."""
+    staying = {service.name for service in (*spec.services, *(spec.left_out or ()))}
+    deployed = stack_objects(view, spec.name, Service)
+    return [service for service in deployed if service.spec.name not in staying]
+
+
+def _files_of(services: Iterable[ServiceSpec]) -> set[tuple[str, str]]:
+    """Return the kind and the name of each secret and config that `services` use."""
+    files: set[tuple[str, str]] = set()
+    for container in filter(None, (spec.task_template.container_spec for spec in services)):
+        files.update(("secret", reference.secret_name) for reference in container.secrets)
+        files.update(("config", reference.config_name) for reference in container.configs)
+        mounts = project_mounts.from_spec(container)
+        files.update(("secret", name) for mount in mounts for name in mount.secrets)
+    return files
