@@ -57,7 +57,7 @@ def read_checkout(
         raise click.UsageError("--keep-env reads no env file; leave out --reset-env")
     if keep_env and env_from is not None:
         raise click.UsageError("--keep-env changes no variable; leave out --env-from")
-    read = functools.cache(_read_file)  # standard input can be read only once
+    read = functools.cache(_read_file)
     request = _request(name, given)
     deployed, name = _fetch_stack(client, request, given, read)
     if env_from in ("", name):
@@ -221,6 +221,17 @@ def _read_file(path: Path) -> bytes:
 
     Of a file that is too large, return only enough to show that.
     """
+    if str(path) != "-" and not path.is_fifo():
+        return _read_start(path)
+    # A pipe can be read only once, but a command reads its checkout again after a wait.
+    context = click.get_current_context(silent=True)
+    pipes: dict[Path, bytes] = context.meta.setdefault(__name__, {}) if context else {}
+    if path not in pipes:
+        pipes[path] = _read_start(path)
+    return pipes[path]
+
+
+def _read_start(path: Path) -> bytes:
     if str(path) == "-":
         return sys.stdin.buffer.read(FILE_BYTES_MAX + 1)
     with path.open("rb") as file:

@@ -1,7 +1,7 @@
 """Reads the services that `stack deploy` and `plan` name after the stack."""
 
 import shlex
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from msgspec.structs import replace
 
@@ -33,6 +33,12 @@ def select(
             "them, or deploy the whole stack"
         )
     return checkout._replace(project=service_selection.activate(checkout.project, keys)), keys
+
+
+def full_names(checkout: Checkout, names: Iterable[str]) -> set[str]:
+    """Return the names in the cluster of services that `select` has found."""
+    project = checkout.project
+    return {f"{project.name}_{service_selection.find_key(project, name)}" for name in names}
 
 
 def inactive_keys(checkout: Checkout) -> set[str]:

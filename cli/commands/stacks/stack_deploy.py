@@ -1,6 +1,7 @@
 """Implements `shoal stack deploy` and `shoal stack plan`."""
 
 import json
+from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -29,6 +30,7 @@ from cli.output.views.dry_run_plan import show_plan, with_unbuilt_images
 from cli.project_paths.conflict_choices import conflict_option
 from cli.project_paths.volume_renames import rename_option
 from cli.waiting.deployment import (
+    fetch_history,
     last_deployment_number,
     show_object_changes,
     start_deployment,
@@ -36,6 +38,7 @@ from cli.waiting.deployment import (
 from common.reason_codes import Reason
 
 if TYPE_CHECKING:
+    from cli.client.api_types import DeploymentStarted
     from cli.commands.stacks.stack_builds import ScannedSources
     from cli.commands.stacks.stack_project import LoadedStack
 
@@ -143,6 +146,7 @@ def deploy(
     their new code. Without --detach, the exit code is 0 only if the whole deployment runs.
 
     With SERVICE, builds and changes only those services and what they depend on, and removes none.
+    It first waits for a running deployment of other services, also with --detach.
 
     The stack remembers --file, --env-file, --profile, --build and --no-prune, as defaults. This
     computer remembers --keep-env for the checkout, until one of its env files changes.
@@ -154,60 +158,72 @@ def deploy(
     # Imported here, as only these commands need YAML.
     from cli.commands.stacks.stack_project import ProjectOptions, load_stack
     from cli.deploy import consent, kept_variables, preflight, promotion
+    from cli.deploy.turn import Turn
     from common.model.stack import NEVER
 
     waiting = WaitOptions(**{field: options.pop(field) for field in WaitOptions._fields})
     if output != "text":
         check_result_format(output)
         waiting = waiting._replace(as_json=True)
-    with client.waiting_for_leader():
-        loaded = load_stack(
-            client,
-            ProjectOptions(**options),
-            is_plan=False,
-            quiet=waiting.is_quiet,
-            verbose=waiting.verbose,
-            recalls_keep_env=not accept_losses,
-        )
-        spec = loaded.stack.spec
-        deployed = loaded.checkout.deployed
-        if expires is not None:
-            loaded.request["Expires"] = _checked_lifetime(expires, deployed.release)
-        if renew_anon_volumes:
-            loaded.request["RenewAnonVolumes"] = _services_to_renew(loaded, options["services"])
-        if no_cache:
-            loaded = _without_cache(loaded)
-        scan = _start_scan(client, loaded, rebuild=rebuild)
-        losses = preflight.check(client, loaded.request, may_wait=waiting.detach)
-        accepted = consent.confirm(
-            [*losses, *loaded.losses],
-            loaded.doubts,
-            is_accepted=accept_losses,
-            keeps_env=loaded.keeps_env,
-        )
-    if consent.has_terminal() and (losses or loaded.losses or loaded.doubts):
-        scan = None  # the user may have edited files before answering the question
-    if loaded.source is not None and message is None:
-        message = f"from {loaded.source.title}"  # the checkout may be of another commit
-    directory = loaded.checkout.project.root
-    description = Prefetch(lambda: _describe(directory, message))
-    with client.waiting_for_leader(same_manager=True):
-        if loaded.stack.builds:
-            _build(client, loaded, waiting, scan, rebuild=rebuild)
-        if loaded.source is not None:
-            promotion.secure_shared_images(client, spec, loaded.source)
-    if with_registry_auth:
-        spec["Credentials"] = _logins(loaded.stack.pulled)
-    request = loaded.request | consent.acceptance(losses if accepted else ())
-    request |= {
-        **description.result(),
-        "After": last_deployment_number(deployed.history),
-        "RollbackOnFailure": rollback_on_failure,
-        "Notes": loaded.note_digests,
-    }
-    if no_compare:
-        request["NoCompare"] = True
-    started = start_deployment(client, f"/shoal/stacks/{spec['Name']}/deployments", request)
+    turn = Turn(waiting.timeout / fmt.SECOND_NS, quiet=waiting.is_quiet)
+
+    def prepare() -> tuple["LoadedStack", dict[str, Any]]:
+        with client.waiting_for_leader():
+            loaded = load_stack(
+                client,
+                ProjectOptions(**options),
+                is_plan=False,
+                quiet=waiting.is_quiet,
+                verbose=waiting.verbose,
+                recalls_keep_env=not accept_losses,
+                turn=turn,
+            )
+            spec = loaded.stack.spec
+            deployed = loaded.checkout.deployed
+            if expires is not None:
+                loaded.request["Expires"] = _checked_lifetime(expires, deployed.release)
+            if renew_anon_volumes:
+                loaded.request["RenewAnonVolumes"] = _services_to_renew(loaded, options["services"])
+            if no_cache:
+                loaded = _without_cache(loaded)
+            scan = _start_scan(client, loaded, rebuild=rebuild)
+            losses = preflight.check(client, loaded.request, may_wait=waiting.detach)
+            accepted = consent.confirm(
+                [*losses, *loaded.losses],
+                loaded.doubts,
+                is_accepted=accept_losses,
+                keeps_env=loaded.keeps_env,
+            )
+        if consent.has_terminal() and (losses or loaded.losses or loaded.doubts):
+            scan = None  # the user may have edited files before answering the question
+        title = message
+        if loaded.source is not None and message is None:
+            title = f"from {loaded.source.title}"  # the checkout may be of another commit
+        directory = loaded.checkout.project.root
+        description = Prefetch(lambda: _describe(directory, title))
+        with client.waiting_for_leader(same_manager=True):
+            if loaded.stack.builds:
+                _build(client, loaded, waiting, scan, rebuild=rebuild)
+            if loaded.source is not None:
+                promotion.secure_shared_images(client, spec, loaded.source)
+        if with_registry_auth:
+            spec["Credentials"] = _logins(loaded.stack.pulled)
+        request = loaded.request | consent.acceptance(losses if accepted else ())
+        request |= {
+            **description.result(),
+            "After": last_deployment_number(deployed.history),
+            "RollbackOnFailure": rollback_on_failure,
+            "Notes": loaded.note_digests,
+        }
+        if no_compare:
+            request["NoCompare"] = True
+        return loaded, request
+
+    started = None
+    while started is None:
+        loaded, request = prepare()
+        started = _start(client, request, is_partial=bool(options["services"]))
+    spec, deployed = loaded.stack.spec, loaded.checkout.deployed
     if options["keep_env"]:
         kept_variables.remember(loaded.checkout)
     if expires and expires.lower() != NEVER and not waiting.is_quiet:
@@ -220,6 +236,21 @@ def deploy(
         )
     style = "json" if output == "text" else output
     follow_deployment(client, spec["Name"], started, waiting, style, may_be_brief=True)
+
+
+def _start(
+    client: Client, request: dict[str, Any], *, is_partial: bool
+) -> "DeploymentStarted | None":
+    """Return None if a partial deployment has to be prepared again, as another has come first."""
+    stack = request["Stack"]["Name"]
+    try:
+        return start_deployment(client, f"/shoal/stacks/{stack}/deployments", request)
+    except ApiError as error:
+        if not is_partial or error.status != HTTPStatus.CONFLICT:
+            raise
+        if last_deployment_number(fetch_history(client, stack)) <= request["After"]:
+            raise
+    return None
 
 
 def _describe(directory: Path, message: str | None) -> dict[str, str]:

@@ -20,6 +20,7 @@ from cli.deploy.remembered_options import GivenOptions
 from cli.deploy.running_deployment import offer_to_wait
 from cli.deploy.shown_notes import ShownNotes
 from cli.deploy.stack_images import pin_stack_images
+from cli.deploy.turn import Turn
 from cli.output import format as fmt
 from common.compose import stack_spec
 from common.compose.project import Project
@@ -88,13 +89,16 @@ def load_stack(
     quiet: bool,
     verbose: bool,
     recalls_keep_env: bool = True,
+    turn: Turn | None = None,
 ) -> LoadedStack:
     """Read the checkout and its stack, and print what the user should know. Raises CliError."""
     if options.images_from == "":  # probably an unset variable, which must not start a build
         raise click.UsageError("--images-from is empty; name a stack, or leave it out")
     if options.images_from and options.pull:
         raise click.UsageError("--images-from builds nothing; leave out --pull")
-    again = functools.partial(load_stack, client, is_plan=is_plan, quiet=quiet, verbose=verbose)
+    again = functools.partial(
+        load_stack, client, is_plan=is_plan, quiet=quiet, verbose=verbose, turn=turn
+    )
     with _as_cli_error():
         checkout = read_checkout(
             client,
@@ -113,6 +117,11 @@ def load_stack(
             )
         project = checkout.project
         deployed = checkout.deployed
+        if turn is not None and covered:
+            named = named_services.full_names(checkout, options.services)
+            with_dependencies = named_services.full_names(checkout, covered)
+            if turn.wait(client, project.name, deployed.history, named, with_dependencies):
+                return again(options, recalls_keep_env=recalls_keep_env)
         if not is_plan and offer_to_wait(client, project.name, deployed, quiet=quiet):
             return again(options, recalls_keep_env=recalls_keep_env)
         source = None

@@ -1,0 +1,109 @@
+"""Several pipelines deploy single services of one stack."""
+
+import json
+
+import pytest
+
+from cli.commands.stacks import stack_deploy
+from manager.deployments import history
+from tests.sim.cluster.steps import JOB, deploy
+from tests.support.cluster.cluster import simulated_cluster
+from tests.support.cluster.registry import Program
+
+AFTER_MIGRATION = {"migrate": {"condition": "service_completed_successfully"}}
+
+
+def shop(*, web=1, worker=1, migrate=1, docs=1):
+    return {
+        "migrate": {"image": f"migrate:{migrate}"},
+        "web": {"image": f"web:{web}", "depends_on": AFTER_MIGRATION},
+        "worker": {"image": f"worker:{worker}", "depends_on": AFTER_MIGRATION},
+        "docs": {"image": f"docs:{docs}"},
+    }
+
+
+@pytest.fixture
+async def cluster():
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("migrate:1", JOB)
+        cluster.registry.push("migrate:slow", Program(ports=(), exits_after_s=30))
+        cluster.registry.push("web:broken", Program(exits_after_s=3, exit_code=1))
+        await deploy(cluster, "shop", shop())
+        yield cluster
+
+
+def images(cluster):
+    return sorted(process.image for process in cluster.running())
+
+
+def states(cluster):
+    return [past.state for past in reversed(history.list_deployments(cluster.view(), "shop"))]
+
+
+@pytest.mark.parametrize("first", ["shop web", "shop"])
+async def test_another_service_cancels_no_rollback(cluster, first):
+    await deploy(cluster, f"-d --rollback-on-failure {first}", shop(web="broken"))
+    said = await deploy(cluster, "shop worker", shop(web="broken", worker=2))
+    assert "waiting for deployment 2" in said
+    assert images(cluster) == ["docs:1", "web:1", "worker:2"]
+    assert states(cluster) == ["succeeded", "failed", "succeeded", "succeeded"]
+
+
+@pytest.mark.parametrize("second", ["docs", "worker"])
+async def test_another_service_cancels_no_release_that_awaits_its_migration(cluster, second):
+    file = shop(web=2, migrate="slow", **{second: 2})
+    await deploy(cluster, "-d shop web", file)
+    text = json.dumps({"services": file})  # a pipe, which the wait must not use up
+    await cluster.shoal(f"stack deploy -f - shop {second}", stdin=text)
+    assert {"web:2", f"{second}:2"} < set(images(cluster))
+    assert states(cluster) == ["succeeded"] * 3
+
+
+async def test_a_correction_overtakes_at_once(cluster):
+    await deploy(cluster, "-d shop web", shop(web=2, migrate="slow"))
+    assert "Note: waiting" not in await deploy(cluster, "shop web", shop(web=3))
+    assert images(cluster) == ["docs:1", "web:3", "worker:1"]
+    assert states(cluster) == ["succeeded", "overtaken", "succeeded"]
+
+
+async def test_a_correction_cancels_no_other_service(cluster):
+    await deploy(cluster, "-d shop web worker", shop(web=2, worker=2, migrate="slow"))
+    await deploy(cluster, "shop web", shop(web=3, migrate="slow"))
+    assert images(cluster) == ["docs:1", "web:3", "worker:2"]
+
+
+async def test_the_wait_has_a_limit_and_a_whole_deployment_has_none(cluster):
+    await deploy(cluster, "-d shop web", shop(web=2, migrate="slow"))
+    said = await deploy(cluster, "--timeout 5s shop docs", shop(docs=2), code=1)
+    assert "nothing was changed" in said
+    assert states(cluster) == ["succeeded", "running"]
+    await deploy(cluster, "-d shop", shop(docs=2))
+    assert states(cluster) == ["succeeded", "overtaken", "running"]
+
+
+@pytest.mark.parametrize(
+    ("other", "code", "result"),
+    [("web", 0, ["docs:2", "web:3", "worker:1"]), ("docs", 1, ["docs:3", "web:1", "worker:1"])],
+)
+async def test_a_deployment_that_begins_meanwhile_is_followed_but_not_replaced(
+    cluster, monkeypatch, other, code, result
+):
+    start, rivals = stack_deploy.start_deployment, []
+    with monkeypatch.context() as patch:
+        patch.setattr(stack_deploy, "start_deployment", lambda *call: exit_with(rivals, call[1:]))
+        await deploy(cluster, f"shop {other}", shop(**{other: 3}))
+
+    def start_second(client, path, request):
+        if rivals:
+            start(client, *rivals.pop())
+        return start(client, path, request)
+
+    monkeypatch.setattr(stack_deploy, "start_deployment", start_second)
+    await deploy(cluster, "shop docs", shop(docs=2), code=code)
+    assert await cluster.settle()
+    assert images(cluster) == result
+
+
+def exit_with(requests, request):
+    requests.append(request)
+    raise SystemExit(0)
