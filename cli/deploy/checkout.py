@@ -34,6 +34,7 @@ class Checkout(NamedTuple):
     deployed: DeployedStack
     options: ContentOptions  # as the stack remembers them
     recalled_flags: list[str]  # the options that were left out, and come from the stack
+    remembered: ContentOptions | None  # the stack's options so far
 
 
 def read_checkout(
@@ -112,7 +113,7 @@ def read_checkout(
     options = remembered_options.to_remember(options, request.directory, project.root)
     if remembered is not None and not options.env_files:
         options = replace(options, env_files=remembered.env_files)
-    return Checkout(project, deployed, options, flags)
+    return Checkout(project, deployed, options, flags, remembered)
 
 
 def read_project_name() -> str:

@@ -78,7 +78,7 @@ def recall(
             f"the role deploy has deployed the stack with {' '.join(unnamed)}, which needs your "
             "approval; give these options or others, or add --trust-env"
         )
-    base = _find_base(left_out.files, directory, exists) if left_out.files else directory
+    base = find_base(left_out.files, directory, exists) if left_out.files else directory
     options = ContentOptions(
         files=given.files or tuple(str(base / file) for file in left_out.files),
         env_files=given.env_files or tuple(str(base / file) for file in left_out.env_files),
@@ -92,7 +92,7 @@ def recall(
 def can_repeat(stored: ContentOptions, directory: Path, exists: Callable[[Path], bool]) -> bool:
     """Whether the checkout in `directory` has the compose files of `stored`."""
     try:
-        _find_base(_repeatable(stored.files, directory, exists), directory, exists)
+        find_base(_repeatable(stored.files, directory, exists), directory, exists)
     except Invalid:
         return False
     return True
@@ -140,7 +140,7 @@ def _if_inside(paths: tuple[str, ...]) -> tuple[str, ...]:
     return () if is_outside else paths
 
 
-def _find_base(files: Sequence[str], directory: Path, exists: Callable[[Path], bool]) -> Path:
+def find_base(files: Sequence[str], directory: Path, exists: Callable[[Path], bool]) -> Path:
     """Return the nearest directory in or above `directory` that has all `files`."""
     for base in (directory, *directory.parents):
         if all(exists(base / file) for file in files):

@@ -47,6 +47,14 @@ class HeldVariable(Model, frozen=True, kw_only=True):
         return f"HeldVariable(name={self.name!r})"
 
 
+class EarlierFiles(Model, frozen=True, kw_only=True):
+    """The files of the `services` that a deployment with other files has left out."""
+
+    services: tuple[str, ...] = ()  # their keys in the compose file
+    files: tuple[str, ...] = ()
+    env_files: tuple[str, ...] = ()
+
+
 class ContentOptions(Model, frozen=True, kw_only=True):
     """The options of `stack deploy` that have chosen the content of a stack.
 
@@ -60,6 +68,7 @@ class ContentOptions(Model, frozen=True, kw_only=True):
     build_all: bool = False
     keeps_other_services: bool = False  # --no-prune
     is_untrusted: bool = False  # the role deploy has changed them
+    earlier: EarlierFiles | None = None  # see cli/deploy/partial_options.py
 
 
 class Approval(Model, frozen=True, kw_only=True):

@@ -18,6 +18,7 @@ from common.model.image import RegistryAuth
 from common.model.stack import CheckoutFiles, FileOrigins, SentForms, Stack, StackSpec
 from common.model.stack_inputs import (
     ContentOptions,
+    EarlierFiles,
     EnvFile,
     EnvVariable,
     HeldVariable,
@@ -121,8 +122,9 @@ WRITTEN: dict[type[Struct], FieldPermissions] = {
     HeldVariable: FieldPermissions("service path name text is_unset"),
     EnvFile: FieldPermissions("path variables sources"),
     ContentOptions: FieldPermissions(
-        "files env_files profiles build_all keeps_other_services is_untrusted"
+        "files env_files profiles build_all keeps_other_services is_untrusted earlier"
     ),
+    EarlierFiles: FieldPermissions("services files env_files"),
     EnvVariable: FieldPermissions("name text is_pinned source stored_by"),
     RegistryAuth: FieldPermissions(
         "username password auth serveraddress identitytoken registrytoken"

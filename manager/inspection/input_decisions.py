@@ -42,6 +42,11 @@ def _options(options: ContentOptions) -> Iterator[Decision]:
         yield option("--build", "on", "--no-build")
     if options.keeps_other_services:
         yield option("--no-prune", "on", "--prune")
+    if (earlier := options.earlier) is not None:
+        files = shlex.join((*earlier.files, *earlier.env_files)) or "the usual ones"
+        value = f"{files}, for {_listed(earlier.services)}"
+        override = "--file FILE, --env-file FILE"
+        yield Decision("option", value, "an earlier deployment", override, subject="earlier files")
 
 
 def _variables(stack: str, inputs: StackInputs) -> Iterator[Decision]:

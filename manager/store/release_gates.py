@@ -58,6 +58,11 @@ GATES: dict[str, Gate] = {
     "online_restore": Gate(
         "0.8.0", "restores without a stop", fields={"Service": ("volume_move.is_online",)}
     ),
+    "earlier_files": Gate(
+        "0.9.0",
+        "options of single services",
+        fields={"Stack": ("inputs.options.earlier", "leftover.inputs.options.earlier")},
+    ),
     "container_names": Gate(
         "0.8.0", "container names on external networks", fields={"Network": ("container_names",)}
     ),

@@ -12,7 +12,14 @@ from cli.client.client import Client
 from cli.client.errors import CliError
 from cli.commands.stacks import stack_env_checks
 from cli.commands.stacks.stack_mount_paths import show_mount_decisions
-from cli.deploy import checkout_losses, kept_variables, named_services, pipeline, promotion
+from cli.deploy import (
+    checkout_losses,
+    kept_variables,
+    named_services,
+    partial_options,
+    pipeline,
+    promotion,
+)
 from cli.deploy.checkout import Checkout, check_reset_variable, read_alone, read_checkout
 from cli.deploy.local_images import follow_local_images
 from cli.deploy.partial_stack import narrow_stack
@@ -26,6 +33,7 @@ from common.compose import stack_spec
 from common.compose.project import Project
 from common.compose.swarm_ignored_keys import DeployedStack
 from common.errors import Invalid
+from common.model.base import to_builtins
 from common.model.deployment import Loss
 
 
@@ -110,7 +118,7 @@ def load_stack(
             env_from=options.env_from,
             reset_env=options.reset_env,
         )
-        inactive, covered = named_services.inactive_keys(checkout), frozenset[str]()
+        whole, covered = checkout, frozenset[str]()
         if options.services:
             checkout, covered = named_services.select(
                 checkout, options.services, with_dependencies=not options.no_deps
@@ -124,6 +132,7 @@ def load_stack(
                 return again(options, recalls_keep_env=recalls_keep_env)
         if not is_plan and offer_to_wait(client, project.name, deployed, quiet=quiet):
             return again(options, recalls_keep_env=recalls_keep_env)
+        partial_options.check_meant(checkout, options.given, options.services, covered)
         source = None
         if options.images_from is not None:
             source = promotion.fetch_source(client, options.images_from, project.name)
@@ -153,8 +162,7 @@ def load_stack(
         if covered:
             stack = narrow_stack(stack, project, deployed, covered)
             reviewed = named_services.without_others(checkout, covered)
-        for key in () if checkout.options.keeps_other_services else sorted(covered & inactive):
-            _note(f"a deployment of the whole stack removes {key}, unless it has its --profile")
+            _remember_options(whole, stack, covered)
         built = stack.builds if source is None else {}
         losses, doubts = _review_checkout(reviewed, options, stack, built, notes)
         doubts += named_services.mistaken_stack_doubts(client, checkout)
@@ -188,6 +196,20 @@ def load_stack(
     if options.overwrite_env and deployed.checks_losses:
         request["OverwriteEnv"] = True
     return LoadedStack(checkout, stack, request, losses, doubts, notes.digests, source)
+
+
+def _remember_options(
+    whole: Checkout, stack: pipeline.PreparedStack, covered: frozenset[str]
+) -> None:
+    """Give a partial `stack` the options that the next deployment finds, and say what follows."""
+    options = partial_options.to_remember(whole, covered)
+    stack.spec["Inputs"]["Options"] = to_builtins(options)
+    inactive = named_services.inactive_keys(whole._replace(options=options))
+    for key in () if options.keeps_other_services else sorted(covered & inactive):
+        _note(f"a deployment of the whole stack removes {key}, unless it has its --profile")
+    if options.earlier is not None:
+        names = fmt.truncated_list(options.earlier.services)
+        _note(f"these files would change {names}, whose next deployment has to name its files")
 
 
 def _choices(

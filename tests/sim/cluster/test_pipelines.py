@@ -6,8 +6,9 @@ import pytest
 
 from cli.commands.stacks import stack_deploy
 from manager.deployments import history
-from tests.sim.cluster.steps import JOB, deploy
+from tests.sim.cluster.steps import JOB, deploy, deploy_role, output_of
 from tests.support.cluster.cluster import simulated_cluster
+from tests.support.cluster.queries import only_process
 from tests.support.cluster.registry import Program
 
 AFTER_MIGRATION = {"migrate": {"condition": "service_completed_successfully"}}
@@ -107,3 +108,77 @@ async def test_a_deployment_that_begins_meanwhile_is_followed_but_not_replaced(
 def exit_with(requests, request):
     requests.append(request)
     raise SystemExit(0)
+
+
+def write_options(cluster):
+    file = {name: {"image": f"{name}:1", "environment": ["DB=$DB"]} for name in ("web", "worker")}
+    file["cron"] = {"image": "cron:1", "profiles": ["prod"]}
+    file["adminer"] = {"image": "adminer:1", "profiles": ["tools"]}
+    cluster.write({"compose.yaml": json.dumps({"services": file})})
+    cluster.write({".env": "DB=prod", "prod.env": "DB=prod", "test.env": "DB=test"})
+    for name, services in {"all": ("web", "worker"), "one": ("worker",)}.items():
+        debug = {service: {"environment": ["DB=test"]} for service in services}
+        cluster.write({f"{name}.yaml": json.dumps({"services": debug})})
+
+
+def databases(cluster):
+    return [only_process(cluster, f"shop_{name}").env["DB"] for name in ("web", "worker")]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "choice", "result"),
+    [
+        ("--env-file prod.env", "--env-file test.env", 0, "prod"),
+        ("", "--env-file test.env", 0, "prod"),
+        ("", "-f compose.yaml -f all.yaml", 0, "prod"),
+        ("", "-f compose.yaml -f all.yaml", 1, "test"),
+    ],
+)
+async def test_the_files_of_one_service_change_no_other_unasked(first, second, choice, result):
+    async with simulated_cluster() as cluster:
+        write_options(cluster)
+        await cluster.shoal(f"stack deploy {first} shop")
+        await cluster.shoal(f"stack deploy {second} shop worker")
+        await cluster.shoal("stack deploy shop worker")
+        assert "for web" in await output_of(cluster, "stack inspect shop")
+        for line in ("deploy shop web", "plan shop", "deploy shop"):
+            said = await output_of(cluster, f"stack {line}", code=1)
+        assert databases(cluster) == ["prod", "test"]
+        advised = said.splitlines()[choice - 2].partition(": shoal ")[2]
+        # The guard of the stored variables asks before .env replaces the value of another file.
+        await cluster.shoal(advised, *(["--accept-losses"] if " .env" in advised else []))
+        await cluster.shoal("stack deploy shop")
+        assert databases(cluster) == [result, result]
+
+
+@pytest.mark.parametrize(
+    ("options", "result"),
+    [("-f compose.yaml -f one.yaml", "test"), ("--env-file prod.env", "prod")],
+)
+async def test_files_that_change_no_other_service_stop_nothing(options, result):
+    async with simulated_cluster() as cluster:
+        write_options(cluster)
+        await cluster.shoal("stack deploy shop")
+        await cluster.shoal(f"stack deploy {options} shop worker")
+        await cluster.shoal("stack deploy shop")
+        assert databases(cluster) == ["prod", result]
+
+
+@pytest.mark.parametrize("first", ["--profile prod", ""])
+async def test_a_partial_deployment_only_adds_profiles(first):
+    async with simulated_cluster() as cluster:
+        write_options(cluster)
+        if not first:
+            cluster.write({".env": "DB=prod\nCOMPOSE_PROFILES=prod"})
+        await cluster.shoal(f"stack deploy {first} shop")
+        await cluster.shoal("stack deploy --profile tools shop adminer")
+        await cluster.shoal("stack deploy shop")
+        assert images(cluster) == ["adminer:1", "cron:1", "web:1", "worker:1"]
+
+
+async def test_adding_a_profile_approves_none_of_a_role():
+    async with simulated_cluster() as cluster:
+        write_options(cluster)
+        await cluster.shoal("stack deploy --profile prod shop", caller=deploy_role("shop"))
+        await cluster.shoal("stack deploy --profile tools shop adminer")
+        assert "needs your approval" in await output_of(cluster, "stack deploy shop", code=1)

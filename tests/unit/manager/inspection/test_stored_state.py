@@ -49,7 +49,8 @@ ROOTS = (
 # The kind of decision -> what it shows. The fields of a struct in such a field count, too.
 SHOWN = {
     "option": """StackInputs.options ContentOptions.files ContentOptions.env_files
-        ContentOptions.profiles ContentOptions.build_all ContentOptions.keeps_other_services""",
+        ContentOptions.profiles ContentOptions.build_all ContentOptions.keeps_other_services
+        ContentOptions.earlier EarlierFiles.services EarlierFiles.files EarlierFiles.env_files""",
     "variables": """Stack.inputs StackInputs.files StackInputs.project_files StackInputs.shell
         EnvFile.path EnvFile.variables EnvVariable.name EnvVariable.is_pinned EnvVariable.source
         EnvVariable.stored_by""",
