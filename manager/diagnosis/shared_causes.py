@@ -17,13 +17,16 @@ from common.reason_codes import Reason
 from manager.backups.restore import recovery_groups
 from manager.diagnosis import node_problems
 from manager.diagnosis.advice import format_names
+from manager.history.incidents import FAILURES
 from manager.queries.nodes import replacement_node, unique_name_or_id
+from manager.specs.revisions import current_revision
 from manager.store.view import View
 from manager.verdicts import outside_causes
 from manager.volume_rules import newer_copies
 
 _LISTED_MAX = 12
 _NOTICE = dt.timedelta(minutes=1)  # programs miss a node before the leader declares it down
+_FOLLOWS = dt.timedelta(minutes=5)  # by then, timeouts and health checks have shown a loss
 
 
 def with_summaries(view: View, problems: Sequence[Problem]) -> list[Problem]:
@@ -72,6 +75,8 @@ def _follows_from(view: View, problem: Problem, absent: Mapping[str, str], down:
         return False
     if problem.reason_code == Reason.DEPENDENCY:
         return bool(problem.waits_for) and set(problem.waits_for) <= set(absent.values())
+    if _has_begun_later(view, problem, service, down.since):
+        return False
     return _is_symptom(problem) and not outside_causes.needed_by(view, service).isdisjoint(absent)
 
 
@@ -80,6 +85,20 @@ def _was_failing(view: View, problem: Problem, at: dt.datetime) -> bool:
         return True
     incidents = view.find(Incident, subject=problem.id)
     return any(incident.start < at <= (incident.end or at) for incident in incidents)
+
+
+def _has_begun_later(view: View, problem: Problem, service: Service, lost_at: dt.datetime) -> bool:
+    """Whether `service` has worked without the node, for some time or until its next release."""
+    releases = (revision.at for revision in (*service.revisions, current_revision(service)))
+    limit = min([lost_at + _FOLLOWS, *(at for at in releases if at > lost_at)])
+    incidents = view.find(Incident, subject=problem.id)
+    starts = [incident.start for incident in incidents if incident.end is None]
+    # The incident of a crash loop ends with its latest crash.
+    loops = (
+        one.start for one in incidents if one.kind in FAILURES and one.start > lost_at - _NOTICE
+    )
+    starts += filter(None, [problem.since or max(loops, default=None)])
+    return bool(starts) and min(starts) >= limit
 
 
 def _is_symptom(problem: Problem) -> bool:

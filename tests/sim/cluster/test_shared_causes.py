@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from aiohttp import web
 
 from tests.sim.cluster.steps import (
@@ -109,3 +110,40 @@ async def test_the_outage_of_another_site_excuses_no_release():
             cluster.proxies.visit("shop.test", at="m1")
             await asyncio.sleep(1)
         assert "shoal stack rollback shop" in await output_of(cluster, "why")
+
+
+@pytest.mark.parametrize(
+    ("later_s", "is_release"),
+    [(90, True), pytest.param(360, False, marks=pytest.mark.release_check)],
+)
+async def test_a_dead_machine_hides_no_problem_that_began_later(later_s, is_release):
+    services = {"metrics": {"image": "influxdb:2", "volumes": ["points:/var/lib/influxdb2"]}}
+    async with simulated_cluster(workers=1) as cluster:
+        async with placing_on(cluster, "w1"):
+            await deploy(cluster, "shop", services, volumes=["points"])
+        await deploy(cluster, "shop", services | {"web": pinned("m1", "web:1")}, volumes=["points"])
+        cluster["w1"].power_off()
+        await asyncio.sleep(later_s)
+        cluster.on_start = lambda process: process.exit_after(20, 1)
+        if is_release:
+            await cluster.shoal("service update -d --image web:2 shop_web")
+        else:
+            only_process(cluster, "shop_web").exit(1)
+        await asyncio.sleep(150)
+        said = await output_of(cluster, "why")
+        assert sorted(subjects_of_errors(said)) == ["shop_web", "w1"]
+        assert "probably fail" not in said
+
+
+@pytest.mark.release_check
+async def test_crashes_that_began_with_the_loss_stay_one_error():
+    services = {"db": {"image": "postgres:17", "volumes": ["rows:/var/lib/postgresql/data"]}}
+    async with simulated_cluster(workers=1) as cluster:
+        async with placing_on(cluster, "w1"):
+            await deploy(cluster, "shop", services, volumes=["rows"])
+        await deploy(cluster, "shop", services | {"web": pinned("m1", "web:1")}, volumes=["rows"])
+        cluster["w1"].power_off()
+        cluster.on_start = lambda process: process.exit_after(20, 1)
+        only_process(cluster, "shop_web").exit_after(10, 1)
+        await asyncio.sleep(480)
+        assert subjects_of_errors(await output_of(cluster, "why")) == ["w1"]
