@@ -74,7 +74,7 @@ def test_staging_gets_its_own_passwords_by_the_printed_commands(shell, cluster):
     for service, login in LOGINS.items():
         check = f"shoal stack exec staging {service} sh -c '{login}' </dev/null"
         assert re.search("password authentication failed|Access denied", shell.run(f"! {check}"))
-        said += shell.run(re.search(f"staging_{service} its own passwords, run: (.+)", said)[1])
+        said += shell.run(re.search(f"if staging_{service} refuses .*, run: (.+)", said)[1])
         assert shell.run(check) == "7\n"
     assert "s3cret" not in said + shell.run("shoal stack logs staging")
 

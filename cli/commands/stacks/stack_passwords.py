@@ -92,9 +92,10 @@ done
 def reset_password(ctx: click.Context, /, stack: str, service: str) -> None:
     """Give a database the passwords that its variables name.
 
-    Use it after `shoal backup restore --from`, which brings the passwords of another stack. It
-    knows the variables of the official images of PostgreSQL, MySQL and MariaDB, also those that end
-    in _FILE. Other accounts stay as they are. MySQL and MariaDB are stopped meanwhile.
+    Use it after `shoal backup restore` or `node recover`, if the backup is of another stack, or
+    from before a change of the password. It knows the variables of the official images of
+    PostgreSQL, MySQL and MariaDB, also those that end in _FILE. Other accounts stay as they are.
+    MySQL and MariaDB are stopped meanwhile.
     """
     client: Client = ctx.obj
     stored = client.get(f"/services/{resolve_service(client, stack, service)}")

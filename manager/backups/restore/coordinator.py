@@ -1,7 +1,7 @@
 """Chooses the source of a restore, and checks all that can be known before a service stops."""
 
 import contextlib
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from functools import partial
 
 from msgspec.structs import replace
@@ -17,7 +17,13 @@ from common.model.task import Task, TaskState
 from common.protocol.exec import BackupDownload
 from common.volumes import service_kind
 from manager.backups.repository import RemoteRepository, find_backup_plan
-from manager.backups.restore import other_stack, recovery_groups, replicated_groups, silent_homes
+from manager.backups.restore import (
+    other_stack,
+    passwords,
+    recovery_groups,
+    replicated_groups,
+    silent_homes,
+)
 from manager.backups.restore.from_backup_job import JobRestoreSource, TaskLogReader
 from manager.backups.restore.from_repository import RepositorySource, SnapshotLists
 from manager.backups.restore.new_members import NewMembers
@@ -88,7 +94,8 @@ class RestoreCoordinator:
         """Start the results of `prepare`. For `stopped_nodes`, see `RestoreRequest`."""
         guarded = [silent_homes.guard(self._store, change, stopped_nodes) for change in changes]
         parts = multi_node_changes.with_commit_barrier(self._store, guarded)
-        return self._moves.runner.start_change(*parts, background=background)
+        reports = self._moves.runner.start_change(*parts, background=background)
+        return passwords.with_advice_in_error(reports, changes)
 
     async def find_silent_homes(self, request: RestoreRequest) -> list[silent_homes.SilentHome]:
         """Return the nodes that the client has to try before it asks for this restore."""
@@ -256,7 +263,7 @@ class RestoreCoordinator:
             emptied=emptied,
             room=part.room,
         )
-        notes = [*part.notes, *_password_notes(request, held if not part.path else ())]
+        notes = [*part.notes, *passwords.notes(request, held if not part.path else ())]
         if old.id != node.id:
             notes += driver_volume_warnings(view, prepared)
             stay = f"its files stay on {hostname_or_id(old)}"
@@ -381,21 +388,3 @@ def _check_no_data_is_lost(view: View, services: Sequence[Service]) -> None:
                     "named volume or backup has. Copy them out, and mount a named volume at that "
                     f"path; or to give them up, first run: shoal service scale {name}=0"
                 )
-
-
-def _password_notes(request: RestoreRequest, services: Sequence[Service]) -> Iterator[str]:
-    """A database reads the passwords in its variables only when it starts without files."""
-    names = [
-        service.spec.name
-        for service in services
-        if service_kind.classify_service(service).is_database_server
-    ]
-    if request.source and names:
-        yield (
-            f"{', '.join(names)} now has the accounts and passwords "
-            f"of {request.source}, whatever its variables and secrets say; change them in the "
-            "database, or give them to its clients"
-        )
-        yield from other_stack.password_advice(services)
-    elif names:
-        yield f"accounts and passwords in {', '.join(names)} are those of the backup again"

@@ -1,12 +1,8 @@
 """Decides what differs when a backup goes into another stack, such as staging. Does no I/O."""
 
-import shlex
-from collections.abc import Iterable, Iterator
-
-from common.model.extension_labels import STACK
 from common.model.service import Service
 from common.volumes import service_kind
-from common.volumes.database_table import KAFKA, MYSQL, POSTGRESQL, QUEUES, ZOOKEEPER, DatabaseKind
+from common.volumes.database_table import KAFKA, QUEUES, ZOOKEEPER, DatabaseKind
 from manager.backups.restore.request import RestoreRequest
 from manager.backups.restore.volume_selection import RestoreSelection
 from manager.specs import local_volumes
@@ -20,11 +16,11 @@ def queue_reasons(request: RestoreRequest, selection: RestoreSelection) -> dict[
     if not selection.stack or request.source in ("", selection.stack):
         return {}
     kinds = set(QUEUES)
-    if KAFKA in map(_database, selection.services):
+    if KAFKA in map(database_kind, selection.services):
         kinds.add(ZOOKEEPER)  # a broker refuses the ZooKeeper of another cluster
     reasons = {}
     for service in selection.services:
-        if _database(service) not in kinds:
+        if database_kind(service) not in kinds:
             continue
         for volume in local_volumes.volume_record_names(service):
             named = RestoreRequest(name=volume, version=request.version, source=request.source)
@@ -35,17 +31,7 @@ def queue_reasons(request: RestoreRequest, selection: RestoreSelection) -> dict[
     return reasons
 
 
-def password_advice(services: Iterable[Service]) -> Iterator[str]:
-    """Yield the command that gives each database the passwords of its own variables."""
-    for service in services:
-        name = service.spec.name
-        stack = service.spec.labels.get(STACK, "")
-        if stack and _database(service) in (POSTGRESQL, MYSQL):
-            words = ("shoal", "stack", "reset-password", stack, name.removeprefix(f"{stack}_"))
-            yield f"to give {name} its own passwords, run: {shlex.join(words)}"
-
-
-def _database(service: Service) -> DatabaseKind | None:
+def database_kind(service: Service) -> DatabaseKind | None:
     # Queued jobs and passwords are in the files, whatever the label shoal.stateful says.
     image = service_kind.stored_settings(service.image_env)
     return service_kind.classify({}, service.spec.task_template.container_spec, image).database
