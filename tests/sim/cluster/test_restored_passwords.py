@@ -17,11 +17,7 @@ WEB = {"image": "web:1", "volumes": ["uploads:/uploads"], "deploy": ROUTE}
 
 @pytest.mark.parametrize(
     "line",
-    [
-        "backup restore shop",
-        pytest.param("backup restore shop_db", marks=pytest.mark.release_check),
-        pytest.param("node recover --yes --machine-is-off w1", marks=pytest.mark.release_check),
-    ],
+    ["backup restore shop", "backup restore shop_db", "node recover --yes --machine-is-off w1"],
 )
 async def test_a_restore_ends_with_the_command_for_the_passwords(monkeypatch, tmp_path, line):
     BackupRepository(monkeypatch)

@@ -114,7 +114,7 @@ async def test_the_outage_of_another_site_excuses_no_release():
 
 @pytest.mark.parametrize(
     ("later_s", "is_release"),
-    [(90, True), pytest.param(360, False, marks=pytest.mark.release_check)],
+    [(90, True), (360, False)],
 )
 async def test_a_dead_machine_hides_no_problem_that_began_later(later_s, is_release):
     services = {"metrics": {"image": "influxdb:2", "volumes": ["points:/var/lib/influxdb2"]}}
@@ -135,7 +135,6 @@ async def test_a_dead_machine_hides_no_problem_that_began_later(later_s, is_rele
         assert "probably fail" not in said
 
 
-@pytest.mark.release_check
 async def test_crashes_that_began_with_the_loss_stay_one_error():
     services = {"db": {"image": "postgres:17", "volumes": ["rows:/var/lib/postgresql/data"]}}
     async with simulated_cluster(workers=1) as cluster:
