@@ -74,6 +74,7 @@ from manager.deployments import (
     replica_counts,
     returning_stacks,
     service_order,
+    unchecked_releases,
     untried_deployments,
     variable_losses,
     version_changes,
@@ -385,6 +386,7 @@ class Deployments:
             texts += volume_renewal.warnings(before, request, services, deployment.rollback_to)
             if not deployment.rollback_to:
                 texts += data_losses.warnings(before, spec)
+                texts += unchecked_releases.warnings(view, spec)
             if deployment.state != RUNNING:  # a running one reports these at its end
                 texts += file_conflicts.warnings(self._store.view(), spec.name)
             return tuple(texts)

@@ -38,6 +38,13 @@ def find_fronts(view: View, service: Service) -> list[Service]:
     ]
 
 
+def routed_dependents(view: View, service: Service) -> list[Service]:
+    name = service.spec.name.lower()
+    members = view.find(Service, stack=service.spec.labels[STACK])
+    routed = (other for other in members if ROUTE in other.spec.labels)
+    return [front for front in routed if name in dependency_names(front.spec)]
+
+
 def has_front(view: View, service: Service) -> bool:
     return bool(find_fronts(view, service))
 
@@ -78,6 +85,10 @@ def _has_yet_to_change(view: View, service: Service) -> bool:
     step = running_step(view, service)
     if step is not None and step.is_changed and step.is_pending:
         return True
+    return has_outdated_tasks(view, service)
+
+
+def has_outdated_tasks(view: View, service: Service) -> bool:
     return any(
         should_run(task) and is_task_outdated(service, task, view.get(Node, task.node_id))
         for task in view.find(Task, service_id=service.id)

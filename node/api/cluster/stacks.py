@@ -163,7 +163,7 @@ class StackRoutes:
 
         For a new stack, also return its decisions.
         """
-        from manager.deployments import volume_renewal
+        from manager.deployments import unchecked_releases, volume_renewal
         from manager.inspection.inspect_stack import inspect_stack  # only managers need it
         from manager.queries.stacks import stack_names, stack_objects
 
@@ -172,7 +172,7 @@ class StackRoutes:
         name = proposal.spec.name
         before = manager.store.view()
         is_new = name not in stack_names(before)
-        volume_warnings: list[str] = []
+        more_warnings: list[str] = []
         losses: list[Loss] = []
         of_new_stack: dict[str, object] = {}
 
@@ -181,14 +181,17 @@ class StackRoutes:
             losses.extend(result.losses)
             services = stack_objects(tx, name, Service)
             to = proposal.target.number if proposal.target else 0
-            volume_warnings.extend(volume_renewal.warnings(before, proposal.request, services, to))
+            more_warnings.extend(volume_renewal.warnings(before, proposal.request, services, to))
+            if proposal.target is None:
+                seen = manager.store.visible_view(tx)
+                more_warnings.extend(unchecked_releases.warnings(seen, proposal.spec))
             if is_new:
                 visible = manager.store.visible_view(tx)
                 of_new_stack["Decisions"] = inspect_stack(visible, tx, name, {})
             return result.parts
 
         plan = await self._plan(change, proposal.spec if proposal.target is None else None)
-        plan["Warnings"] = [*plan["Warnings"], *volume_warnings]
+        plan["Warnings"] = [*plan["Warnings"], *more_warnings]
         return plan | {"Losses": _to_json(losses)} | of_new_stack
 
     async def _prepare(self, request: web.Request, asked: DeploymentRequest) -> "Proposal":

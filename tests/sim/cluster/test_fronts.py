@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from tests.sim.cluster.steps import change_program, deploy, output_of
+from tests.sim.cluster.steps import JOB, change_program, deploy, output_of
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import only_process, tasks_of
 from tests.support.cluster.registry import Program
@@ -228,3 +228,45 @@ async def test_the_old_task_makes_way_for_one_that_waits_for_its_file_lock(monke
         group.create_task(release(cluster, 2))
         await cluster.until(lambda: images(cluster) == ["app:2"], 65)
         change_program(only_process(cluster, "shop_app"), boot_s=0)
+
+
+@pytest.mark.parametrize(
+    ("front", "more", "reason"),
+    [
+        ({}, {}, ""),
+        ({"volumes": ["./plain.conf:/etc/nginx/nginx.conf:ro"]}, {}, ""),
+        ({"volumes": ["./pool.conf:/etc/nginx/nginx.conf:ro"]}, {}, "its open connections"),
+        ({"image": "caddy:2"}, {}, "its open connections"),
+        (
+            {},
+            {
+                "seed": {
+                    "image": "seed:1",
+                    "depends_on": ["app"],
+                    "deploy": {"mode": "replicated-job"},
+                }
+            },
+            "shop_seed runs only after it",
+        ),
+        (
+            {"depends_on": {"app": {"condition": "service_started", "restart": True}}},
+            {},
+            "shop_nginx changes, too",
+        ),
+    ],
+)
+async def test_a_release_that_cannot_be_checked_says_so(front, more, reason):
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("seed:1", JOB)
+        cluster.write({"pool.conf": "upstream app { server app; keepalive 8; }"})
+        cluster.write({"plain.conf": "keepalive_timeout 65;\n# keepalive 8;"})
+        route = {"labels": {"shoal.route": f"{HOST}:80"}}
+        nginx = {"image": "nginx:1", "depends_on": ["app"], "deploy": route} | front
+        app = {"image": "app:$TAG", "deploy": {"update_config": {"order": "start-first"}}}
+        services = {"app": app, "nginx": nginx} | more
+        assert "not checked" not in await deploy(cluster, "shop", services, env={"TAG": "1"})
+        for verb in ("plan", "deploy -d"):
+            said = await output_of(cluster, f"stack {verb} shop", env={"TAG": "2"})
+            lines = [line for line in said.splitlines() if "shop_app is not checked" in line]
+            assert [reason in line for line in lines] == [True] * bool(reason)
+        assert "not checked" not in await output_of(cluster, "stack rollback -d shop")
