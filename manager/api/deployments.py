@@ -70,6 +70,7 @@ from manager.deployments import (
     losses,
     partial_rollbacks,
     pinned_versions,
+    proven_specs,
     removed_stacks,
     replica_counts,
     returning_stacks,
@@ -235,7 +236,8 @@ class Deployments:
         *,
         is_automatic: bool = False,
     ) -> Proposal:
-        spec, start = contents.rollback_spec(view, target), False
+        spec = proven_specs.with_proven_specs(view, target, contents.rollback_spec(view, target))
+        start = False
         if is_automatic:
             deployments = history.list_deployments(view, target.stack)
             returning_stacks.check_same_project(deployments[0], target)

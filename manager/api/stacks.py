@@ -43,6 +43,7 @@ from manager.deployments import (
     left_out_services,
     pinned_versions,
     project_files,
+    proven_specs,
     removed_stacks,
     version_changes,
 )
@@ -214,7 +215,8 @@ class Stacks:
                     f"shoal stack history {name}"
                 )
             number = other.number
-        earlier = contents.unpack(history.rollback_target(deployments, name, number)).stack
+        target = history.rollback_target(deployments, name, number)
+        earlier = proven_specs.with_proven_specs(view, target, contents.unpack(target).stack)
         return StackSummary(
             name=name,
             labels=earlier.labels,

@@ -69,14 +69,16 @@ def snapshot_stack(view: View, name: str) -> StackSpec:
         source=stored.source if stored is not None else "",
         inputs=stored.inputs if stored is not None else None,
         file_origins=stored.file_origins if stored is not None else None,
-        services=tuple(_by_name(view, service.spec) for service in services),
+        services=tuple(by_name(view, service.spec) for service in services),
         networks=tuple(network.spec for network in stack_objects(view, name, Network)),
         secrets=tuple(replace(one.spec, data=b"") for one in stack_objects(view, name, Secret)),
         configs=tuple(replace(one.spec, data=b"") for one in stack_objects(view, name, Config)),
     )
 
 
-def _by_name(view: View, spec: ServiceSpec) -> ServiceSpec:
+def by_name(view: View, spec: ServiceSpec) -> ServiceSpec:
+    """Return `spec` as the copy of a stack has it."""
+
     def name_of(kind: type[Network | Secret | Config], id: str, otherwise: str) -> str:
         found = view.get(kind, id)
         return otherwise if found is None else found.spec.name
@@ -117,7 +119,7 @@ def pending_specs(view: View, deployment: Deployment) -> tuple[ServiceSpec, ...]
         if spec.name in held or (service is not None and _has_rolled_itself_back(service)):
             specs.append(spec)
         elif service is not None:
-            specs.append(_by_name(view, service.spec))
+            specs.append(by_name(view, service.spec))
     return tuple(specs)
 
 
@@ -127,7 +129,7 @@ def _has_rolled_itself_back(service: Service) -> bool:
 
 def matches_task_spec(view: View, service: Service, copy: ServiceSpec) -> bool:
     """Whether the tasks of `service` have the spec that they have in `copy`."""
-    return _by_name(view, service.spec).task_template == _by_name(view, copy).task_template
+    return by_name(view, service.spec).task_template == by_name(view, copy).task_template
 
 
 def rollback_spec(view: View, deployment: Deployment) -> StackSpec:
@@ -233,7 +235,7 @@ def drift_since(view: View, deployment: Deployment) -> Iterator[StackObjectChang
             continue
         if name in (contents.unnumbered or ()):
             spec = replace(spec, mode=service.spec.mode)
-        pair = [to_builtins(_without_scale(_by_name(view, one))) for one in (spec, service.spec)]
+        pair = [to_builtins(_without_scale(by_name(view, one))) for one in (spec, service.spec)]
         if texts := tuple(dict.fromkeys(describe_changes(*pair))):
             yield StackObjectChange(
                 kind="service",

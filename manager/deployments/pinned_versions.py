@@ -33,6 +33,16 @@ def pin_old_versions(view: View, copy: StackSpec) -> StackSpec:
     return _pin(copy, (_only_old(view, spec) for spec in deployed), secrets, configs)
 
 
+def pin_service(view: View, copy: ServiceSpec, stored: ServiceSpec) -> ServiceSpec:
+    """Return the `copy` of the spec `stored`, with its older versions that still exist."""
+    container = copy.task_template.container_spec
+    secrets = {one.secret_name for one in container.secrets} if container else set()
+    configs = {one.config_name for one in container.configs} if container else set()
+    return _pin(StackSpec(services=(copy,)), [_only_old(view, stored)], secrets, configs).services[
+        0
+    ]
+
+
 def inherit(spec: StackSpec, earlier: StackSpec) -> StackSpec:
     """Give `spec` the pins of the copy `earlier`, for the secrets and configs that it keeps."""
     return _pin(spec, earlier.services, spec.kept_secrets, spec.kept_configs)

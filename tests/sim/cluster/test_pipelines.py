@@ -182,3 +182,55 @@ async def test_adding_a_profile_approves_none_of_a_role():
         await cluster.shoal("stack deploy --profile prod shop", caller=deploy_role("shop"))
         await cluster.shoal("stack deploy --profile tools shop adminer")
         assert "needs your approval" in await output_of(cluster, "stack deploy shop", code=1)
+
+
+@pytest.mark.parametrize(
+    ("fault", "way_back"),
+    [
+        ("crash", "rollback shop"),
+        ("crash", "rollback --keep-env shop"),
+        ("crash", "deploy --rollback-on-failure shop web"),
+        ("crash", "deploy --rollback-on-failure shop"),
+        ("settings", "rollback shop"),
+    ],
+)
+async def test_a_rollback_ships_no_release_that_has_failed(fault, way_back):
+    def read_settings(process):
+        if process.read("/app.ini") == "broken":
+            process.exit_after(1, 1)
+
+    async def release(line, web, worker, code=0):
+        is_bad = web == "bad"
+        image = "web:1" if is_bad and fault == "settings" else f"web:{web}"
+        cluster.write({"app.ini": "broken" if is_bad and fault == "settings" else str(web)})
+        file = {
+            "web": {"image": image, "volumes": ["./app.ini:/app.ini:ro"]},
+            "worker": {"image": f"worker:{worker}"},
+        }
+        cluster.write({"compose.yaml": json.dumps({"services": file})})
+        await output_of(cluster, f"stack {line}", code=code)
+
+    async with simulated_cluster() as cluster:
+        crashing = Program(exits_after_s=1, exit_code=1)
+        cluster.registry.push("web:1", Program(on_start=read_settings))
+        cluster.registry.push("web:bad", crashing)
+        cluster.registry.push("web:4", crashing)
+        await release("deploy shop", 1, 1)
+        await release("deploy shop web", "bad", 1, code=1)
+        await release("deploy shop worker", "bad", 2)
+        if way_back.startswith("rollback"):
+            await release("deploy shop web", 3, 2)
+        await release(way_back, 4, 2, code=int(way_back.startswith("deploy")))
+        assert await cluster.settle(10)
+        assert only_process(cluster, "shop_web").read("/app.ini") == "1"
+        assert only_process(cluster, "shop_web").image == "web:1"
+        assert only_process(cluster, "shop_worker").image == "worker:2"
+
+
+async def test_a_rollback_keeps_a_release_that_has_worked_since_it_was_left_out(cluster):
+    await deploy(cluster, "shop web", shop(web=2))
+    await cluster.shoal("service update --image web:hotfix shop_web")
+    await deploy(cluster, "shop docs", shop(docs=2))
+    await deploy(cluster, "shop web", shop(web=3))
+    await cluster.shoal("stack rollback shop")
+    assert images(cluster) == ["docs:2", "web:hotfix", "worker:1"]

@@ -1,0 +1,41 @@
+"""Keeps a rollback from shipping a failed release that its target has left out. Does no I/O.
+
+A deployment stores all services, but its success says something only about its own. It does judge
+all pages of the stack, so a release that runs and answers with errors is in no verified deployment.
+"""
+
+from msgspec.structs import replace
+
+from common.model.deployment import Deployment
+from common.model.service import Service, ServiceSpec
+from common.model.stack import StackSpec
+from manager.deployments import contents, pinned_versions
+from manager.queries.stacks import stack_objects
+from manager.specs import revisions
+from manager.store.view import View
+
+
+def with_proven_specs(view: View, target: Deployment, stack: StackSpec) -> StackSpec:
+    """Return the `stack` of `target`, with specs that have worked for those it has left out."""
+    judged = {step.name for step in target.steps}
+    services = {each.spec.name: each for each in stack_objects(view, target.stack, Service)}
+
+    def proven(spec: ServiceSpec) -> ServiceSpec:
+        if spec.name in judged or spec.name not in services:
+            return spec
+        earlier = _replacement(services[spec.name], target)
+        if earlier is None:
+            return spec
+        copy = pinned_versions.pin_service(view, contents.by_name(view, earlier), earlier)
+        return replace(copy, mode=spec.mode) if copy.mode.name == spec.mode.name else copy
+
+    return replace(stack, services=tuple(map(proven, stack.services)))
+
+
+def _replacement(service: Service, target: Deployment) -> ServiceSpec | None:
+    """Return the last spec that has worked, unless `service` had it when `target` began."""
+    until_then = [pair for pair in revisions.history(service) if pair[0].at <= target.created_at]
+    for index, (revision, spec) in enumerate(until_then):
+        if revision.proven_at:
+            return spec if index else None
+    return None  # nothing is known
