@@ -157,9 +157,8 @@ def deploy(
     client.start_ssh_login()
     # Imported here, as only these commands need YAML.
     from cli.commands.stacks.stack_project import ProjectOptions, load_stack
-    from cli.deploy import consent, kept_variables, preflight, promotion
+    from cli.deploy import consent, kept_variables, preflight
     from cli.deploy.turn import Turn
-    from common.model.stack import NEVER
 
     waiting = WaitOptions(**{field: options.pop(field) for field in WaitOptions._fields})
     if output != "text":
@@ -178,8 +177,7 @@ def deploy(
                 recalls_keep_env=not accept_losses,
                 turn=turn,
             )
-            spec = loaded.stack.spec
-            deployed = loaded.checkout.deployed
+            spec, deployed = loaded.stack.spec, loaded.checkout.deployed
             if expires is not None:
                 loaded.request["Expires"] = _checked_lifetime(expires, deployed.release)
             if renew_anon_volumes:
@@ -201,11 +199,7 @@ def deploy(
             title = f"from {loaded.source.title}"  # the checkout may be of another commit
         directory = loaded.checkout.project.root
         description = Prefetch(lambda: _describe(directory, title))
-        with client.waiting_for_leader(same_manager=True):
-            if loaded.stack.builds:
-                _build(client, loaded, waiting, scan, rebuild=rebuild)
-            if loaded.source is not None:
-                promotion.secure_shared_images(client, spec, loaded.source)
+        _provide_images(client, loaded, waiting, scan, rebuild=rebuild)
         if with_registry_auth:
             spec["Credentials"] = _logins(loaded.stack.pulled)
         request = loaded.request | consent.acceptance(losses if accepted else ())
@@ -226,16 +220,23 @@ def deploy(
     spec, deployed = loaded.stack.spec, loaded.checkout.deployed
     if options["keep_env"]:
         kept_variables.remember(loaded.checkout)
-    if expires and expires.lower() != NEVER and not waiting.is_quiet:
-        click.echo(f"Note: {spec['Name']} and its volumes will be removed in {expires}", err=True)
-    if expires is None and deployed.expires_at and not waiting.is_quiet:
-        click.echo(
-            f"Note: {spec['Name']} and its volumes will still be removed at "
-            f"{format_timestamp(deployed.expires_at)}; to change that, add: --expires TIME|never",
-            err=True,
-        )
+    if not waiting.is_quiet:
+        _note_expiry(spec["Name"], expires, deployed.expires_at)
     style = "json" if output == "text" else output
     follow_deployment(client, spec["Name"], started, waiting, style, may_be_brief=True)
+
+
+def _note_expiry(stack: str, expires: str | None, stored_at: str) -> None:
+    from common.model.stack import NEVER
+
+    if expires and expires.lower() != NEVER:
+        click.echo(f"Note: {stack} and its volumes will be removed in {expires}", err=True)
+    if expires is None and stored_at:
+        click.echo(
+            f"Note: {stack} and its volumes will still be removed at "
+            f"{format_timestamp(stored_at)}; to change that, add: --expires TIME|never",
+            err=True,
+        )
 
 
 def _start(
@@ -302,6 +303,23 @@ def _start_scan(
 
     deployed = loaded.checkout.deployed.services
     return Prefetch(lambda: scan_sources(client, stack.spec, stack.builds, deployed, again=rebuild))
+
+
+def _provide_images(
+    client: Client,
+    loaded: "LoadedStack",
+    how: WaitOptions,
+    scan: "Prefetch[ScannedSources] | None",
+    *,
+    rebuild: bool,
+) -> None:
+    from cli.deploy import promotion
+
+    with client.waiting_for_leader(same_manager=True):
+        if loaded.stack.builds:
+            _build(client, loaded, how, scan, rebuild=rebuild)
+        if loaded.source is not None:
+            promotion.secure_shared_images(client, loaded.stack.spec, loaded.source)
 
 
 def _build(

@@ -100,10 +100,7 @@ def load_stack(
     turn: Turn | None = None,
 ) -> LoadedStack:
     """Read the checkout and its stack, and print what the user should know. Raises CliError."""
-    if options.images_from == "":  # probably an unset variable, which must not start a build
-        raise click.UsageError("--images-from is empty; name a stack, or leave it out")
-    if options.images_from and options.pull:
-        raise click.UsageError("--images-from builds nothing; leave out --pull")
+    _check_images_from(options)
     again = functools.partial(
         load_stack, client, is_plan=is_plan, quiet=quiet, verbose=verbose, turn=turn
     )
@@ -190,12 +187,27 @@ def load_stack(
     fmt.show_warnings({"Warnings": images.warnings})
     for note in images.notes:
         _note_once(notes, note)
-    request = {"Stack": stack.spec, "Prune": not (covered or checkout.options.keeps_other_services)}
-    if deployed.has_stopped_services:
-        request["Start"] = True
-    if options.overwrite_env and deployed.checks_losses:
-        request["OverwriteEnv"] = True
+    request = _request(checkout, options, stack)
     return LoadedStack(checkout, stack, request, losses, doubts, notes.digests, source)
+
+
+def _check_images_from(options: ProjectOptions) -> None:
+    if options.images_from == "":  # probably an unset variable, which must not start a build
+        raise click.UsageError("--images-from is empty; name a stack, or leave it out")
+    if options.images_from and options.pull:
+        raise click.UsageError("--images-from builds nothing; leave out --pull")
+
+
+def _request(
+    checkout: Checkout, options: ProjectOptions, stack: pipeline.PreparedStack
+) -> dict[str, Any]:
+    prune = not (options.services or checkout.options.keeps_other_services)
+    request = {"Stack": stack.spec, "Prune": prune}
+    if checkout.deployed.has_stopped_services:
+        request["Start"] = True
+    if options.overwrite_env and checkout.deployed.checks_losses:
+        request["OverwriteEnv"] = True
+    return request
 
 
 def _remember_options(
