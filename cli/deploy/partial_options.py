@@ -115,6 +115,8 @@ def _changed_services(checkout: Checkout, stored: ContentOptions, others: set[st
     # A role's files are not read unasked, and an earlier standard input is gone.
     if stored.is_untrusted or STDIN in map(Path, stored.files):
         return others
+    if stored.env_files != remembered_options.if_inside(stored.env_files):  # nor are those outside
+        return others
     try:
         before, after = _definitions(checkout, stored), _definitions(checkout, checkout.options)
     except Invalid:

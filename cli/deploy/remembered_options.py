@@ -64,7 +64,7 @@ def recall(
     left_out = ContentOptions(
         files=() if given.files else _repeatable(stored.files, directory, exists),
         # A file outside of the project may be anybody's on this computer, and would be stored.
-        env_files=() if given.env_files else _if_inside(stored.env_files),
+        env_files=() if given.env_files else if_inside(stored.env_files),
         profiles=() if given.profiles else stored.profiles,
         build_all=given.build_all is None and stored.build_all,
         keeps_other_services=given.prune is None and stored.keeps_other_services,
@@ -135,7 +135,7 @@ def _repeatable(
     return () if default is not None and named == (default.name,) else named
 
 
-def _if_inside(paths: tuple[str, ...]) -> tuple[str, ...]:
+def if_inside(paths: tuple[str, ...]) -> tuple[str, ...]:
     is_outside = any(os.path.isabs(path) or ".." in Path(path).parts for path in paths)
     return () if is_outside else paths
 

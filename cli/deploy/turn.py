@@ -28,7 +28,7 @@ class Turn:
     def __init__(self, timeout_s: float, *, quiet: bool) -> None:
         self._patience_s = timeout_s or math.inf
         self._quiet = quiet
-        self._began_after: int | None = None
+        self._first: History | None = None  # as the command has found it
 
     def wait(
         self,
@@ -42,20 +42,18 @@ class Turn:
 
         `named` and `covered` are full names of services, without and with their dependencies.
         """
-        if self._began_after is None:
-            self._began_after = last_deployment_number(history)
+        if self._first is None:
+            self._first = history
         rounds = 0
         while True:
-            _check_not_outdated(stack, history, self._began_after, named)
+            _check_not_outdated(stack, history, self._first, named, covered)
             if not (awaited := _awaited_services(history, named, covered)):
                 return rounds > 0
             what = f"deployment {last_deployment_number(history)} of {stack}"
             what += f", which is not done with {fmt.truncated_list(awaited)}"
+            what += "; to overtake it, name these services, too, or deploy the whole stack"
             if self._patience_s <= 0:
-                raise CliError(
-                    f"nothing was changed: the time is up while waiting for {what}; to overtake "
-                    "it, name these services, too, or deploy the whole stack"
-                )
+                raise CliError(f"nothing was changed: the time is up while waiting for {what}")
             if not self._quiet and rounds % round(REMINDER_S / _POLL_S) == 0:
                 click.echo(fmt.replace_control_chars(f"Note: waiting for {what}"), err=True)
             time.sleep(_POLL_S)
@@ -83,15 +81,23 @@ def _awaited_services(
 
 
 def _check_not_outdated(
-    stack: str, history: History, began_after: int, named: Collection[str]
+    stack: str, history: History, first: History, named: Collection[str], covered: Collection[str]
 ) -> None:
-    """Raise CliError if this command could replace a later release of its own services."""
+    """Raise CliError if this command could undo what somebody has done since it read `first`."""
     end = "since this one began, so nothing was changed; if yours should run, deploy again"
+    began_after = last_deployment_number(first)
     if last_deployment_number(history) < began_after:
         raise CliError(f"stack {stack} was removed {end}")
+    if stopped := (_stopped(history) - _stopped(first)).intersection(covered):
+        raise CliError(f"{min(stopped)} was stopped {end}")
     automatic = {past["RolledBackBy"] for past in history["Deployments"]}
     for later in history["Deployments"]:
         if later["Number"] > began_after and later["Number"] not in automatic:
+            guarded = covered if later["RollbackTo"] else named
             for step in later["Services"]:
-                if step["IsChanged"] and step["Name"] in named:
+                if step["IsChanged"] and step["Name"] in guarded:
                     raise CliError(f"deployment {later['Number']} has changed {step['Name']} {end}")
+
+
+def _stopped(history: History) -> set[str]:
+    return {name for latest in history["Deployments"][:1] for name in latest.get("Stopped", ())}

@@ -241,7 +241,7 @@ class Deployments:
         if is_automatic:
             deployments = history.list_deployments(view, target.stack)
             returning_stacks.check_same_project(deployments[0], target)
-            spec = partial_rollbacks.narrow(view, spec, deployments)
+            spec = partial_rollbacks.narrow(view, spec, deployments, target)
             start = any(step.starts for step in deployments[0].steps)
         spec = stack_variables.with_approvals(view, spec)
         if request.stack is not None:  # that of `target`, with other variables

@@ -29,6 +29,7 @@ from common.model.secret import (
 from common.model.service import Service
 from manager.access.authorization import authorize_new_names
 from manager.api.list_filters import Filters, Test, apply_filters
+from manager.deployments import removed_stacks
 from manager.deployments.history import deployments_using
 from manager.deployments.readers import may_read_deployment
 from manager.orchestrator import secret_versions
@@ -266,6 +267,7 @@ class SecretsAndConfigs(Generic[K, S]):
                 )
             _check_volumes(tx, found)
             tx.delete(self.kind, found.id)
+            removed_stacks.retire_if_empty(tx, found.spec.labels.get(STACK, ""))
 
         await self._store.update(write)
 

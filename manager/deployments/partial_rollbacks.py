@@ -1,6 +1,6 @@
 """Limits the automatic rollback of a partial deployment to its own services. Does no I/O."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -9,26 +9,31 @@ from common.model.deployment import Deployment
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from manager.deployments import contents
+from manager.orchestrator.dependencies import dependency_names
 from manager.queries.stacks import stack_objects
 from manager.store.view import View
 
 
-def narrow(view: View, whole: StackSpec, history: Sequence[Deployment]) -> StackSpec:
+def narrow(
+    view: View, whole: StackSpec, history: Sequence[Deployment], target: Deployment
+) -> StackSpec:
     """Return the part of the rollback `whole` that undoes the newest deployment of `history`."""
     failed = history[0]
     if not failed.left_out:
         return whole
     own = {step.name for step in failed.steps}
-    services = tuple(spec for spec in whole.services if spec.name in own)
     present = contents.snapshot_stack(view, whole.name).services
+    shared = _shared_dependencies(failed, present, whole)
+    services = tuple(spec for spec in whole.services if spec.name in own - shared)
     files = _files_of(services)
     files.update((part.kind, part.name) for part in contents.unpack(failed).parts)
     attached = {each.target for spec in services for each in spec.task_template.networks}
     # The compose file and the variables keep what was deployed for the others meanwhile.
-    before = contents.unpack(history[1]).stack
+    since = (past for past in history[1:] if past.number > target.number)
+    last = next((past for past in since if not _has_tried(past, own - shared)), target)
     return replace(
-        before,
-        services=services,
+        contents.unpack(last).stack,
+        services=(*services, *(spec for spec in present if spec.name in shared)),
         left_out=tuple(spec for spec in present if spec.name not in own),
         networks=tuple(network for network in whole.networks if network.name in attached),
         secrets=tuple(secret for secret in whole.secrets if ("secret", secret.name) in files),
@@ -37,8 +42,31 @@ def narrow(view: View, whole: StackSpec, history: Sequence[Deployment]) -> Stack
     )
 
 
+def _shared_dependencies(
+    failed: Deployment, present: Sequence[ServiceSpec], whole: StackSpec
+) -> set[str]:
+    """Return the dependencies that `failed` has found as they are, and that other services need."""
+    own = {step.name for step in failed.steps}
+    of_own = _needed_by((spec for spec in present if spec.name in own), present)
+    of_others = _needed_by((spec for spec in present if spec.name not in own), present)
+    returning = {spec.name for spec in whole.services} - of_own
+    return {step.name for step in failed.steps if not step.is_changed} & (of_others - returning)
+
+
+def _needed_by(users: Iterable[ServiceSpec], present: Sequence[ServiceSpec]) -> set[str]:
+    unseen = {spec.name.lower(): spec for spec in present}
+    queue = list(users)
+    while queue:
+        queue += [unseen.pop(name) for name in dependency_names(queue.pop()) if name in unseen]
+    return {spec.name for spec in present if spec.name.lower() not in unseen}
+
+
+def _has_tried(deployment: Deployment, names: Collection[str]) -> bool:
+    return any(step.is_changed and step.name in names for step in deployment.steps)
+
+
 def dropped_services(view: View, spec: StackSpec) -> list[Service]:
-    """Return the services that the failed deployment has created. `spec` is from `narrow`."""
+    """Return the failed deployment's services that the target lacks. `spec` is from `narrow`."""
     staying = {service.name for service in (*spec.services, *(spec.left_out or ()))}
     deployed = stack_objects(view, spec.name, Service)
     return [service for service in deployed if service.spec.name not in staying]

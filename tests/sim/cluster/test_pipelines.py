@@ -1,5 +1,6 @@
 """Several pipelines deploy single services of one stack."""
 
+import asyncio
 import json
 
 import pytest
@@ -234,3 +235,25 @@ async def test_a_rollback_keeps_a_release_that_has_worked_since_it_was_left_out(
     await deploy(cluster, "shop web", shop(web=3))
     await cluster.shoal("stack rollback shop")
     assert images(cluster) == ["docs:2", "web:hotfix", "worker:1"]
+
+
+async def test_the_rollback_of_one_service_keeps_what_others_need_and_no_failed_value(cluster):
+    file = shop(web="broken", docs=2) | {"cache": {"image": "cache:1"}}
+    file["docs"]["depends_on"] = ["cache"]
+    file["web"] |= {"depends_on": ["cache"], "environment": ["KEY=$KEY"]}
+    for key, arguments in (("bad", "shop"), ("worse", "--rollback-on-failure shop web")):
+        cluster.write({".env": f"KEY={key}"})
+        await deploy(cluster, arguments, file, code=1)
+    assert await cluster.settle()
+    assert images(cluster) == ["cache:1", "docs:2", "web:1", "worker:1"]
+    assert "KEY" not in await output_of(cluster, "stack env export shop")
+
+
+async def test_a_stop_does_not_release_a_waiting_deployment(cluster):
+    await deploy(cluster, "-d shop web", shop(web=2, migrate="slow"))
+    async with asyncio.TaskGroup() as group:
+        waiting = group.create_task(deploy(cluster, "shop worker", shop(worker=2), code=1))
+        await asyncio.sleep(5)
+        await cluster.manager.api.stops.stop("shop", ())
+    assert "was stopped since" in waiting.result()
+    await cluster.until(lambda: not cluster.running())
