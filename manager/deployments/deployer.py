@@ -16,9 +16,10 @@ from common.model.deployment import FAILED, OVERTAKEN, RUNNING, SUCCEEDED, Deplo
 from common.model.service import Service, UpdateStatus
 from common.model.task import Task
 from common.readiness_verdict import VerdictState
+from manager.orchestrator import front_trials
 from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
-from manager.verdicts import progress
+from manager.verdicts import fronts, progress
 from manager.verdicts.failure_tracker import FailureTracker, RolloutFailure
 from manager.verdicts.progress import ProgressState, ServiceProgress
 from manager.verdicts.rollout_evaluator import RolloutEvaluator, RouteChecker, poll_interval
@@ -130,7 +131,7 @@ class Deployer:
         are_ready = all(service.is_ready for service in found.values())
         followed.ready_looks = followed.ready_looks + 1 if are_ready else 0
         _resume_updates(tx, found.values(), now)
-        if names := _due(deployment, found):
+        if names := _due(tx, deployment, found):
             try:
                 self._writes.apply_steps(tx, deployment, names)
             except ShoalError as error:
@@ -148,8 +149,20 @@ def _resume_updates(tx: Tx, services: Iterable[ServiceProgress], now: dt.datetim
             tx.put(replace(paused.service, update_status=status))
 
 
-def _due(deployment: Deployment, found: dict[str, ServiceProgress]) -> list[str]:
+def _due(view: View, deployment: Deployment, found: dict[str, ServiceProgress]) -> list[str]:
     """Return the held services that can get their specs now."""
-    held = (step for step in deployment.steps if step.is_pending)
-    names = [step.name for step in held if all(found[name].is_ready for name in step.awaits)]
+    # A front does not wait for a trial that waits for it; see `verdicts/front_changes.py`.
+    passed = {
+        (follower.spec.name, name)
+        for name, one in found.items()
+        if one.service is not None and not one.is_ready
+        if front_trials.is_held_back(view, one.service)
+        for follower in fronts.followers(view, one.service)
+    }
+    names = [
+        step.name
+        for step in deployment.steps
+        if step.is_pending
+        if all(found[name].is_ready or (step.name, name) in passed for name in step.awaits)
+    ]
     return names[:STEPS_PER_PASS]

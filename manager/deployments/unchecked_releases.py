@@ -15,7 +15,6 @@ from common.model.service import Service
 from common.model.stack import StackSpec
 from manager.deployments.service_order import is_one_time_job
 from manager.orchestrator import update
-from manager.orchestrator.dependencies import dependents
 from manager.queries.pull_credentials import image_repository
 from manager.store.view import View
 from manager.verdicts import fronts
@@ -47,10 +46,6 @@ def _obstacle(view: View, service: Service, front: Service, deployed: list[Servi
     for job in (other for other in deployed if is_one_time_job(other.spec)):
         if service in fronts.with_dependencies(view, job):
             return f"{job.spec.name} runs only after it"
-    needed = fronts.with_dependencies(view, front)
-    for other in dependents(view, service):
-        if other in needed and fronts.has_outdated_tasks(view, other):
-            return f"{other.spec.name} changes, too"
     if _reuses_connections(view, front):
         return f"{front.spec.name} can go on using its open connections to them"
     return ""

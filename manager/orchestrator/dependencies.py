@@ -38,7 +38,7 @@ from common.model.service import Service, ServiceSpec
 from common.model.task import Task, TaskState, stack_from_labels
 from common.reason_codes import NO_CAUSE, Cause, Reason
 from manager.control.chunked_iteration import by_age
-from manager.orchestrator import job_time_limit, unavailable_nodes, update, way_back
+from manager.orchestrator import front_trials, job_time_limit, unavailable_nodes, update, way_back
 from manager.orchestrator.reconcile_state import (
     has_completed,
     has_exited,
@@ -324,7 +324,9 @@ def _awaits_update(view: View, service: Service, dep: Dependency, other: Service
         task = sidecars.network_task(view, other) if service.spec.mode.is_job else None
         if task is None or not is_task_outdated(other, task, view.get(Node, task.node_id)):
             return False
-    return not _is_up_to_date(view, other)
+    if _is_up_to_date(view, other):
+        return False
+    return service.spec.mode.is_job or not front_trials.is_held_back(view, other)
 
 
 def _runs_with_release(job: Service) -> bool:

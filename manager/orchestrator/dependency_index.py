@@ -67,6 +67,6 @@ class DependencyIndex:
 
 def _alike(task: Task, old: Task) -> bool:
     # A task that its node restarts, as after a reboot, goes down and up in the state RUNNING.
-    if task.status.is_up != old.status.is_up:
+    if task.status.is_up != old.status.is_up or task.is_standby != old.is_standby:
         return False
     return task.status.state is old.status.state and task.desired_state is old.desired_state

@@ -14,7 +14,13 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.reason_codes import Reason
-from manager.orchestrator.reconcile_state import ServiceContext, Slot, TaskPlan, node_is_down
+from manager.orchestrator.reconcile_state import (
+    ServiceContext,
+    Slot,
+    TaskPlan,
+    node_is_down,
+    should_run,
+)
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.view import View
 
@@ -34,6 +40,20 @@ def skip_trials(view: View, service: Service) -> bool:
 
 def is_on_trial(slot: Slot) -> bool:
     return len(slot.active) == 2 and any(task.is_standby for task in slot.active)
+
+
+def is_held_back(view: View, service: Service) -> bool:
+    """Whether a new task of `service` runs, but the visitors are back at the old one.
+
+    Its front may then change, for which the new task may be waiting.
+    """
+    return any(
+        task.is_standby
+        and should_run(task)
+        and not task.front_error
+        and not is_task_outdated(service, task, view.get(Node, task.node_id))
+        for task in view.find(Task, service_id=service.id)
+    )
 
 
 def is_working(task: Task, find_node: FindNode) -> bool:

@@ -31,7 +31,7 @@ from manager.specs import defaults
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.store import Store, Tx, View
 from manager.store.watch import WatchLagged
-from manager.verdicts import front_rounds, fronts
+from manager.verdicts import front_changes, front_rounds, fronts
 from manager.verdicts.front_rounds import FailedRound
 
 # Pages are probed at this interval until the nodes have switched traffic to the new tasks.
@@ -43,6 +43,8 @@ _SILENCE_S = 3.0
 _PROOFS_S = 5.0
 # Pages are probed at this interval while a new task starts.
 _WATCH_S = 2.0
+# One failure of a front's new task can be from before the switch to the old tasks.
+_FRONT_FAILURES_MAX = 2
 
 
 class EndpointTables(Protocol):
@@ -117,6 +119,8 @@ class _StackCheck:
         self._tried: set[str] = set()  # the new tasks that these rounds are about
         # These pages had already failed before any of these tasks got a request.
         self._failed_before: set[str] = set()
+        self._front_due_since: float | None = None  # set while a front has yet to change
+        self._front_failures = 0  # how often its new task has failed with the new ones behind it
 
     async def run(self) -> None:
         """Return when the stack has no trials, and no task starts that will have one."""
@@ -151,6 +155,13 @@ class _StackCheck:
             await self._write(_use_old)
             await self._pause(_WATCH_S)
             return
+        is_front_due = self._note_front_change(trials)
+        if is_front_due and self._rounds:
+            await self._let_front_start(trials)
+            if trials.holds_up_slots and self._front_failures >= _FRONT_FAILURES_MAX:
+                # It fails with both, and may pass only when the other old tasks are gone, too.
+                await self._write(_accept, self._tried)
+                return
         failed = await self._ask_new_tasks(trials)
         if not failed:
             await self._write(_accept, self._tried)
@@ -161,7 +172,7 @@ class _StackCheck:
         regressions = [page for page in failed if page.name not in failed_with_old]
         self._failed_before &= failed_with_old
         page = (regressions or failed)[0]
-        is_early = _is_early(self._store.view(), self._stack, trials)
+        is_early = is_front_due or _is_early(self._store.view(), self._stack, trials)
         self._rounds.append(FailedRound(loop_time(), page.status, bool(regressions), is_early))
         verdict = front_rounds.judge(
             self._rounds, trials.monitor_s, holds_up_slots=trials.holds_up_slots
@@ -184,6 +195,40 @@ class _StackCheck:
         if not self._tried.issuperset(trials.by_new_task):
             self._rounds.clear()  # each task gets the whole time to warm up
         self._tried = set(trials.by_new_task)
+
+    def _note_front_change(self, trials: _Trials) -> bool:
+        """Return whether the verdict has to wait for the change of a front."""
+        on_trial = {trial.new.service_id for trial in trials.by_new_task.values()}
+        if not front_changes.is_under_way(self._store.view(), on_trial):
+            if self._front_due_since is not None:
+                self._rounds.clear()  # they were about the old front
+            self._front_due_since, self._front_failures = None, 0
+            return False
+        if self._front_due_since is None:
+            self._front_due_since = loop_time()
+        return loop_time() - self._front_due_since < front_changes.LIMIT_S
+
+    async def _let_front_start(self, trials: _Trials) -> None:
+        """Give the new tasks to a front that does not get ready with the old ones."""
+        is_unreached = self._rounds[-1].status in front_changes.UNREACHED
+
+        def fails() -> bool:
+            return front_changes.fails_its_check(self._store.view(), trials.fronts)
+
+        if fails():
+            await self._use_new_while(fails, _SILENCE_S)
+            self._front_failures += is_unreached and fails()
+        elif is_unreached:  # as after a change of the port, which the old front cannot follow
+            await self._use_new_while(
+                lambda: front_changes.awaits_health(self._store.view(), trials.fronts),
+                http_probe.WARM_UP_S,
+            )
+
+    async def _use_new_while(self, condition: Callable[[], bool], limit_s: float) -> None:
+        deadline = loop_time() + limit_s
+        while condition() and loop_time() < deadline:
+            await self._write(_use_new)
+            await asyncio.sleep(_SWITCH_S)
 
     async def _ask_new_tasks(self, trials: _Trials) -> list[RouteStatus]:
         """Return the pages that fail.

@@ -16,25 +16,26 @@ from manager.store.view import View
 def find_fronts(view: View, service: Service) -> list[Service]:
     """Return the routed services of its stack that depend on `service`, and can judge its update.
 
-    A service with a route is checked by its node. A front that changes after it shows nothing: the
-    new task may need the front's new settings, such as another port. It may also need a job that
-    runs only after its update, such as a migration.
+    A service with a route is checked by its node. A page shows nothing if the new task may need a
+    job that runs only after its update, such as a migration.
     """
     stack = service.spec.labels.get(STACK)
     if not stack or ROUTE in service.spec.labels or not update.keeps_old_task_on_failure(service):
         return []
     if not cluster_supports(view, "front_checks") or _has_job_after(view, service):
         return []
-    name = service.spec.name.lower()
-    dependents = [
-        other for other in view.find(Service, stack=stack) if name in dependency_names(other.spec)
-    ]
-    changing = {other.id for other in dependents if _has_yet_to_change(view, other)}
+    return routed_dependents(view, service)
+
+
+def followers(view: View, service: Service) -> list[Service]:
+    """Return the fronts of `service`, and the services that lie between them and it."""
+    needed = (
+        other for front in find_fronts(view, service) for other in with_dependencies(view, front)
+    )
     return [
-        front
-        for front in dependents
-        if ROUTE in front.spec.labels
-        and changing.isdisjoint(other.id for other in with_dependencies(view, front))
+        other
+        for other in needed
+        if any(each.id == service.id for each in with_dependencies(view, other)[1:])
     ]
 
 
@@ -79,13 +80,6 @@ def _has_job_after(view: View, service: Service) -> bool:
         step.is_one_time and step.is_pending and service.spec.name in step.awaits
         for step in _running_steps(view, service.spec.labels[STACK])
     )
-
-
-def _has_yet_to_change(view: View, service: Service) -> bool:
-    step = running_step(view, service)
-    if step is not None and step.is_changed and step.is_pending:
-        return True
-    return has_outdated_tasks(view, service)
 
 
 def has_outdated_tasks(view: View, service: Service) -> bool:

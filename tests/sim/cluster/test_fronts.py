@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import json
 
 import pytest
 
@@ -10,6 +11,7 @@ from tests.sim.cluster.steps import JOB, change_program, deploy, output_of
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import only_process, tasks_of
 from tests.support.cluster.registry import Program
+from tests.support.cluster.shim import Process
 from tests.support.cluster.visitors import serving
 
 HOST = "shop.example.com"
@@ -17,12 +19,14 @@ BROKEN = Program(http_status=500)
 STEP_S = 0.1
 
 
-async def release(cluster, tag, flags="", *, code=0, nginx=1, replicas=1, job=None, **update):
+async def release(
+    cluster, tag, flags="", *, code=0, nginx=1, replicas=1, job=None, front=(), **update
+):
     settings = {"replicas": replicas, "update_config": {"order": "start-first", **update}}
     route = {"labels": {"shoal.route": f"{HOST}:80"}}
     services = {
         "app": {"image": f"app:{tag}", "deploy": settings},
-        "nginx": {"image": f"nginx:{nginx}", "depends_on": ["app"], "deploy": route},
+        "nginx": {"image": f"nginx:{nginx}", "depends_on": ["app"], "deploy": route} | dict(front),
     }
     if job is not None:
         services["migrate"] = {"image": "migrate:1", "deploy": {"mode": "replicated-job"}, **job}
@@ -248,11 +252,6 @@ async def test_the_old_task_makes_way_for_one_that_waits_for_its_file_lock(monke
             },
             "shop_seed runs only after it",
         ),
-        (
-            {"depends_on": {"app": {"condition": "service_started", "restart": True}}},
-            {},
-            "shop_nginx changes, too",
-        ),
     ],
 )
 async def test_a_release_that_cannot_be_checked_says_so(front, more, reason):
@@ -270,3 +269,86 @@ async def test_a_release_that_cannot_be_checked_says_so(front, more, reason):
             lines = [line for line in said.splitlines() if "shop_app is not checked" in line]
             assert [reason in line for line in lines] == [True] * bool(reason)
         assert "not checked" not in await output_of(cluster, "stack rollback -d shop")
+
+
+RESTARTS = {"depends_on": {"app": {"condition": "service_started", "restart": True}}}
+CHECKED = {"healthcheck": {"test": ["CMD", "check"], "interval": "5s"}}
+
+
+@pytest.mark.parametrize(
+    ("status", "replicas", "change"),
+    [
+        (500, 1, {"nginx": 2}),
+        (502, 1, {"nginx": 2}),
+        (500, 4, {"nginx": 2}),
+        (500, 1, {"front": RESTARTS}),
+        (500, 1, {"nginx": 2, "front": CHECKED}),
+    ],
+)
+async def test_a_broken_release_fails_also_if_its_front_changes(status, replicas, change):
+    async with shop(Program(http_status=status), replicas=replicas) as cluster:
+        cluster.registry.push("nginx:2", Program(upstream="app", boot_s=1))
+        old, front = cluster.running("shop_app"), only_process(cluster, "shop_nginx")
+        work = release(cluster, 2, code=1, replicas=replicas, **change)
+        output, outages = await visit_during(cluster, work)
+        assert "of shop_nginx fails with the new task" in output
+        assert "not checked" not in output
+        assert sum(outages) < 8
+        await cluster.settle()
+        assert cluster.running("shop_app") == old
+        assert not front.is_running
+        assert cluster.proxies.visit(HOST).status == 200
+
+
+async def test_a_good_release_changes_its_front_afterwards():
+    async with shop(Program()) as cluster:
+        cluster.registry.push("nginx:2", Program(upstream="app"))
+        old = only_process(cluster, "shop_app")
+        _, outages = await visit_during(cluster, release(cluster, 2, nginx=2))
+        assert not outages
+        assert old.ended_s <= only_process(cluster, "shop_nginx").started_s
+
+
+@pytest.mark.parametrize(("replicas", "front"), [(1, {}), (2, {}), (4, {}), (1, CHECKED)])
+async def test_app_and_front_move_to_a_new_port_together(monkeypatch, replicas, front):
+    def status(process):
+        """Each front reaches only the tasks of its own release."""
+        if not process.program.upstream:
+            return 200
+        apps = [app for app in serving_apps(process) if app.is_up]
+        return 200 if {app.image[-1] for app in apps} == {process.image[-1]} else 502
+
+    def serving_apps(process):
+        table = process.machine.networks.table.items()
+        active = {item.task_id for item in table if getattr(item, "active", False)}
+        return [app for app in cluster.running("shop_app") if app.task_id in active]
+
+    async def check_health():
+        while True:
+            for process in cluster.running("shop_nginx"):
+                change_program(process, is_healthy=status(process) == 200)
+            await asyncio.sleep(STEP_S)
+
+    async with shop(Program(), replicas=replicas) as cluster, asyncio.TaskGroup() as group:
+        cluster.registry.push("nginx:2", Program(upstream="app", boot_s=1))
+        monkeypatch.setattr(Process, "http_status", property(status))
+        checks = group.create_task(check_health())
+        work = release(cluster, 2, nginx=2, replicas=replicas, front=front)
+        _, outages = await visit_during(cluster, work)
+        checks.cancel()
+        assert images(cluster) == ["app:2"] * replicas
+        assert only_process(cluster, "shop_nginx").image == "nginx:2"
+        assert sum(outages) < 6  # it took that long when the front waited for the whole update
+
+
+async def test_a_worker_gets_no_release_that_its_front_rejects():
+    async with shop(BROKEN) as cluster:
+        cluster.registry.push("nginx:2", Program(upstream="app"))
+        services = json.loads((cluster.project / "compose.yaml").read_text())["services"]
+        services["worker"] = {"image": "worker:1", "depends_on": ["app"]}
+        await deploy(cluster, "shop", services)
+        for name, service in services.items():
+            service["image"] = f"{name}:2"
+        await deploy(cluster, "shop", services, code=1)
+        assert images(cluster) == ["app:1"]
+        assert only_process(cluster, "shop_worker").image == "worker:1"
