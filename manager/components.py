@@ -190,7 +190,9 @@ class ManagerComponents:
         )
 
     def _create_loops(self, dispatcher: Dispatcher, route_checks: RouteChecks) -> list[Loop]:
-        scheduler = Scheduler(dispatcher.resources, stacks=ComposeRules())
+        scheduler = Scheduler(
+            dispatcher.resources, stacks=ComposeRules(), silent_nodes=dispatcher.silent_nodes
+        )
         return [
             *leader_loops.service_loops(self._ids, scheduler, dispatcher.silent_nodes, has_front),
             ClusterUpgrader(),

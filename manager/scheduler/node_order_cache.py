@@ -18,8 +18,9 @@ from manager.scheduler.spread import Fits, Rank
 # Maximum number of stored orders. Each one needs about 200 bytes per ready node.
 CACHED_MAX = 64
 
-# Service and spec version, placement rules to meet, whether nodes are filled one by one, and room.
-OrderKey = tuple[SpecKey, tuple[AffinityRule, ...], bool, RoomNeed]
+# Service and spec version, placement rules to meet, whether nodes are filled one by one, room, and
+# the ids of the nodes that are left out.
+OrderKey = tuple[SpecKey, tuple[AffinityRule, ...], bool, RoomNeed, frozenset[str]]
 RankAt = Callable[[NodeInfo, dt.datetime], Rank]
 
 

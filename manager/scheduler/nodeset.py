@@ -88,6 +88,8 @@ class NodeSet:
         # These are the unreached nodes for which no probe has failed yet.
         self._untried: set[str] = set()
         self._untried_since = ZERO_TIME  # when `_untried` was last empty
+        # Ids of the nodes that do not answer. No event tells of that, so `Scheduler` sets it.
+        self.silent: frozenset[str] = frozenset()
         self.changes = 0  # total number of changes of nodes so far
         # Ids of the nodes that have changed, the newest last
         self._log = deque[str](maxlen=LOG_MAX)

@@ -158,7 +158,11 @@ def _place_among(
     choices: NodeOrderCache | None,
     room: RoomNeed,
 ) -> tuple[dict[str, str], Cause]:
-    """Place `tasks` in order, with as many of the preferred rules as possible."""
+    """Place `tasks` in order, with as many of the preferred rules as possible.
+
+    A silent node would not start a task now. But it may only be slow, so it gets the tasks that
+    have a volume there, or that no other node takes.
+    """
     first = tasks[0]
     # If the task has volumes, `tasks` contains no other task.
     if homes := [i for i in _homes(nodes, first, now) if among is None or i in among]:
@@ -186,13 +190,16 @@ def _place_among(
         room=room,
         among=among,
     )
+    avoided = nodes.silent
     while left:
         rules = must
         for rule in should:
-            if group(rules=(*rules, rule)).has_place():
+            if group(rules=(*rules, rule), avoided=avoided).has_place():
                 rules = (*rules, rule)
-        found = group(rules=rules).place(left)
-        if not found:
+        found = group(rules=rules, avoided=avoided).place(left)
+        if not found and avoided:
+            avoided = frozenset()
+        elif not found:
             asked = filters_for_task(first, nodes.required_resources(first), nodes, must)
             infos = nodes.all() if among is None else among
             if room.must_fit and any(passes_filters(asked, info) for info in infos):
@@ -255,7 +262,7 @@ def _ranking(spec: SpecKey, now: dt.datetime, need: RoomNeed, *, pack: bool) -> 
 class _Group:
     """Chooses nodes that meet `rules`, for tasks that are identical to `first`.
 
-    If `among` is given, only these nodes are considered.
+    If `among` is given, only these nodes are considered. `avoided` has ids of nodes to leave out.
     """
 
     def __init__(
@@ -269,12 +276,16 @@ class _Group:
         pack: bool,
         room: RoomNeed,
         among: list[NodeInfo] | None = None,
+        avoided: frozenset[str] = frozenset(),
     ) -> None:
         self._nodes, self._now, self._choices, self._pack = nodes, now, choices, pack
         self._need = nodes.required_resources(first)
         self._filters = filters_for_task(first, self._need, nodes, rules)
+        if avoided:
+            is_heard = NodeFilter(FilterKind.READY, lambda info, _: info.id not in avoided, "")
+            self._filters.append(is_heard)
         self._service_id, self._spec = first.service_id, service_version_key(first)
-        self._order: OrderKey = (self._spec, rules, pack, room)
+        self._order: OrderKey = (self._spec, rules, pack, room, avoided)
         self._keys = spread_descriptors(first.spec.placement)
         self._rules = rules
         self._is_one_of_many = bool(first.service_id and first.spec_version is not None)

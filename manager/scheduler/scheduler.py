@@ -12,7 +12,7 @@ they write the tasks. This saves a write to the Raft log.
 import datetime as dt
 import itertools
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -91,11 +91,14 @@ class Scheduler:
         *,
         stacks: StackRules,
         polls: bool = True,
+        silent_nodes: Callable[[], Iterable[str]] = tuple,
     ) -> None:
         """Without `polls`, `reports` never change, as in a dry run."""
         self._reports = reports
         self._stacks = stacks
         self._polls = polls
+        self._silent_nodes = silent_nodes
+        self._silence_read_for: tuple[int, dt.datetime] | None = None  # version and time of a pass
         self._poll_at: dt.datetime | None = None
         self._outgoing: dict[str, int] = {}  # `outgoing_memory` by node id, for one pass
         self._short_of_room: set[str] = set()  # ids of those in `_stuck` that a report may help
@@ -146,6 +149,12 @@ class Scheduler:
         lost = {id: last for id in ids if (last := reports.last_before_loss(id))}
         self._nodes.put_reports(lost, is_current=False)
         self._nodes.put_reports({id: reports.get(id) for id in ids if id not in lost})
+
+    def _read_silence(self, tx: Tx, now: dt.datetime) -> None:
+        """Ask only once in a pass of a loop, because the answer takes a look at each node."""
+        if self._silence_read_for != (tx.version, now):
+            self._silence_read_for = tx.version, now
+            self._nodes.silent = frozenset(self._silent_nodes())
 
     def on_event(self, event: Event) -> None:
         match event.object:
@@ -263,6 +272,7 @@ class Scheduler:
 
     def reconcile(self, tx: Tx, now: dt.datetime) -> None:
         self._read_reports()
+        self._read_silence(tx, now)
         self._outgoing = {}
         if self._poll_at is not None and not now < self._poll_at <= now + REPORTS_POLL:
             self._poll_at = None
@@ -357,6 +367,7 @@ class Scheduler:
         if not self._knows or self._nodes.node_wait_deadline(now) is not None:
             return found
         self._read_reports()
+        self._read_silence(tx, now)
         arrivals = self._nodes.zone_arrival_count
         groups: dict[GroupKey, list[Task]] = {}
         for task in tasks:

@@ -25,10 +25,12 @@ class World:
 
     def __init__(self) -> None:
         self.store = memory_store()
-        self.loops = Loops(self.store, Scheduler(stacks=ComposeRules()))
+        self.silent: set[str] = set()  # ids of nodes
+        self.new_leader()
 
     def new_leader(self) -> None:
-        self.loops = Loops(self.store, Scheduler(stacks=ComposeRules()))
+        scheduler = Scheduler(stacks=ComposeRules(), silent_nodes=lambda: self.silent)
+        self.loops = Loops(self.store, scheduler)
 
     async def put(self, *objects: Object) -> None:
         await self.store.update(lambda tx: [tx.put(object) for object in objects])
