@@ -28,6 +28,7 @@ from manager.scheduler.ranked_set import RankedSet
 from manager.scheduler.task_resources import (
     HostPort,
     TaskResources,
+    has_reservations,
     named_generic_resources,
     required_resources,
     resource_amount,
@@ -96,6 +97,8 @@ class NodeSet:
         self._last: tuple[Task, TaskResources] | None = None
         self._affinities = Affinities()
         self._names: dict[str, str] = {}  # service id -> service name
+        self.reserving: set[str] = set()  # ids of the services with reservations
+        self._active: dict[str, int] = {}  # service id -> its placed tasks that should run
         # Service id -> id of a task that an update is replacing -> id of the new task
         self._successors: dict[str, dict[str, str]] = {}
         self._census = ZoneTaskCounts(self._touch)
@@ -114,6 +117,10 @@ class NodeSet:
         before, is_new = self.placement_rules(service.id), not self._affinities.has_service(service)
         self._affinities.put_service(service)
         self._names[service.id] = service.spec.name
+        if has_reservations(service.spec.task_template):
+            self.reserving.add(service.id)
+        else:
+            self.reserving.discard(service.id)
         return self.placement_rules(service.id) != before or (
             is_new and self._affinities.is_referenced(service)
         )
@@ -237,6 +244,15 @@ class NodeSet:
     def all(self) -> list[NodeInfo]:
         """Return all known nodes, ready or not, in the order in which they were added."""
         return [info for info in self._infos.values() if info.node is not None]
+
+    @property
+    def count(self) -> int:
+        """Return the number of nodes, with removed ones that still have tasks."""
+        return len(self._infos)
+
+    def active_count(self, service_id: str) -> int:
+        """Return how many tasks of the service have a node, and should run."""
+        return self._active.get(service_id, 0)
 
     def ready_nodes(self) -> list[NodeInfo]:
         return [info for info in self.all() if info.node is not None and is_ready(info.node)]
@@ -460,6 +476,7 @@ class NodeSet:
 
     def forget_service(self, service_id: str) -> None:
         self._names.pop(service_id, None)
+        self.reserving.discard(service_id)
         self._successors.pop(service_id, None)
         self._affinities.remove_service(service_id)
         self._census.forget_service(service_id)
@@ -481,6 +498,10 @@ class NodeSet:
 
     def _count_active(self, info: NodeInfo, service_id: str, sign: int) -> None:
         info.adjust_active_count(service_id, sign)
+        if count := self._active.get(service_id, 0) + sign:
+            self._active[service_id] = count
+        else:
+            del self._active[service_id]
         if info.node is not None:
             self._census.adjust_count(service_id, info.node, sign)
 

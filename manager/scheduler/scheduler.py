@@ -6,10 +6,12 @@ the reason is stored in the task's status. The scheduler tries again when a node
 resources become free.
 
 Most tasks are never stored as PENDING: other loops let `place_new_tasks` choose the nodes before
-they write the tasks. This saves a write to the Raft log.
+they write the tasks. This saves a write to the Raft log. Tasks that compete for room are left to
+the scheduler's own pass, which sees all of them (`fair_order.py`).
 """
 
 import datetime as dt
+import functools
 import itertools
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -28,10 +30,11 @@ from manager.control.chunked_iteration import for_each_in_chunks, sorted_by_age
 from manager.queries.cluster_volumes import cluster_mounts
 from manager.scheduler.awaited_ports import choose_awaited_ports
 from manager.scheduler.data_locality import choose_node_with_data, volume_writer_conflict
+from manager.scheduler.fair_order import in_turns, is_scarce
 from manager.scheduler.node_order_cache import NodeOrderCache
 from manager.scheduler.node_room import RoomNeed
 from manager.scheduler.nodeinfo import SpecKey, service_version_key
-from manager.scheduler.nodeset import NodeSet
+from manager.scheduler.nodeset import NodeSet, is_ready
 from manager.scheduler.placement import (
     check_preassigned_task,
     fits_only_after_predecessor,
@@ -203,6 +206,8 @@ class Scheduler:
             self._nodes.put_node(node)
             if event.action == "create":
                 self._read_reports([node.id])
+            if self.pending_count and is_ready(node) and _has_opened(event.old, node):
+                self._vacancies.record_node(node.id)
         self._retry()
 
     def _observe_task(self, task: Task, event: Event) -> None:
@@ -297,13 +302,22 @@ class Scheduler:
         # The room that an update makes is for the new task of that slot, whoever else waits.
         times = {id: _made_room_at(tx, id) for id in itertools.islice(self._dirty, TASKS_PER_TX)}
         ids, long_ago = sorted(times, key=times.__getitem__, reverse=True), now - SUCCESSOR_FIRST
+        follows_files = functools.partial(_follows_files, tx, self._stacks)
         for _, equals in itertools.groupby(ids, lambda id: max(times[id], long_ago)):
-            self._place_equals(tx, equals, now)
+            refused: dict[GroupKey, Cause] = {}
+            for turn in in_turns(tx, self._nodes, equals, follows_files):
+                self._place_turn(tx, turn, refused, now)
         if self._nodes.zone_arrival_count != arrivals:
             self._retry()
 
-    def _place_equals(self, tx: Tx, ids: Iterable[str], now: dt.datetime) -> None:
-        """Place tasks with the same claim to free room, first those without a choice of nodes."""
+    def _place_turn(
+        self, tx: Tx, ids: Iterable[str], refused: dict[GroupKey, Cause], now: dt.datetime
+    ) -> None:
+        """Place tasks with the same claim to free room, first those without a choice of nodes.
+
+        `refused` keeps why a group has found no node. Its tasks have the same requirements, so the
+        later ones get this reason without another search.
+        """
         groups: dict[GroupKey, list[Task]] = {}
         for task in self._take(tx, ids):
             if _wants_end(task):
@@ -324,25 +338,22 @@ class Scheduler:
                 continue
             else:
                 groups.setdefault(_group(task), []).append(task)
-        for tasks in groups.values():
+        for key, tasks in groups.items():
             # Tasks with volumes are placed one by one, because each task may use up a volume that
             # the next one needs.
             alone = len(tasks) == 1 or cluster_mounts(tasks[0].spec)
             size = 1 if alone else tx.capacity_for(tasks[0])
-            # Why no node was found for a task. All tasks in `tasks` have the same requirements, so
-            # the tasks after it get this reason without another search.
-            reason = NO_CAUSE
             for first in range(0, len(tasks), size):
                 piece = tasks[first : first + size]
                 if tx.is_full:
                     self._dirty |= {task.id: None for task in piece}
-                elif reason:
+                elif key in refused:
                     for task in piece:
-                        self._retry_later(tx, task, reason, now)
+                        self._retry_later(tx, task, refused[key], now)
                 else:
-                    reason = self._place(tx, piece, now)
-                    if reason.reason is Reason.NODES_FULL:  # that depends on the predecessor
-                        reason = NO_CAUSE
+                    cause = self._place(tx, piece, now)
+                    if cause and cause.reason is not Reason.NODES_FULL:  # that depends on the slot
+                        refused[key] = cause
 
     def _awaits_report(self, view: View, task: Task) -> bool:
         """Whether `task` has lacked memory beside an old task, whose node has yet to connect."""
@@ -369,8 +380,11 @@ class Scheduler:
         self._read_reports()
         self._read_silence(tx, now)
         arrivals = self._nodes.zone_arrival_count
+        rivals = {task.service_id for task in tasks} & self._nodes.reserving
         groups: dict[GroupKey, list[Task]] = {}
         for task in tasks:
+            if len(rivals) > 1 and task.service_id in rivals and not task.node_id:
+                continue
             if (
                 _wants_place(task)
                 and not cluster_mounts(task.spec)
@@ -396,6 +410,10 @@ class Scheduler:
             }
         else:
             placed, _ = self._choose(tx, tasks, now, self._choices)
+            if self._takes_scarce_room(tasks[0].service_id, placed.values()):
+                for task_id in placed:
+                    self._nodes.remove_task(task_id)
+                return {}
         status, found = _assigned(now), {}
         claims = bool(self._nodes.required_resources(tasks[0]).amount.generic)
         for task in tasks:
@@ -421,6 +439,14 @@ class Scheduler:
                 awaited_ports=choose_awaited_ports(tx, task),
             )
         return found
+
+    def _takes_scarce_room(self, service_id: str, node_ids: Iterable[str]) -> bool:
+        """Whether another service may miss the room that this one has just got on these nodes."""
+        reserving = self._nodes.reserving
+        if len(reserving) < 2 or service_id not in reserving:
+            return False
+        infos = map(self._nodes.get, set(node_ids))
+        return any(info is not None and is_scarce(info) for info in infos)
 
     def _choose(
         self, view: View, tasks: list[Task], now: dt.datetime, choices: NodeOrderCache | None
@@ -612,6 +638,11 @@ def _made_room_at(view: View, id: str) -> dt.datetime:
     )
     stopped = (old for old in placed if old.node_id and not old.desired_state.to_run)
     return max((old.updated_at for old in stopped), default=ZERO_TIME)
+
+
+def _has_opened(old: Object | None, node: Node) -> bool:
+    """Whether the change from `old` may let further global services run on `node`."""
+    return not isinstance(old, Node) or not is_ready(old) or old.spec != node.spec
 
 
 def _follows_files(view: View, stacks: StackRules, task: Task) -> bool:

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from common.generic_resources import GenericResource, counts_by_kind, names_by_kind
-from common.model.task import PortConfig, Resources, Task
+from common.model.task import PortConfig, Resources, Task, TaskSpec
 
 HostPort = tuple[str, int]  # protocol, published port
 
@@ -39,6 +39,11 @@ def resource_amount(resources: Resources | None) -> ResourceAmount:
     if not (resources.nano_cpus or resources.memory_bytes or generic):
         return _NOTHING
     return ResourceAmount(resources.nano_cpus, resources.memory_bytes, generic)
+
+
+def has_reservations(spec: TaskSpec) -> bool:
+    wanted = spec.resources
+    return wanted is not None and resource_amount(wanted.reservations) is not _NOTHING
 
 
 def required_resources(task: Task) -> TaskResources:
