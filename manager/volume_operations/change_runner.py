@@ -295,7 +295,7 @@ class VolumeChangeRunner:
             await self._store.update(partial(self._commit, run))
         except ShoalError as error:
             return replace(change, error=describe_error(error)[:ERROR_MAX])
-        if prepared.affected_services and not change.is_online:
+        if prepared.interrupted_services and not change.is_online:
             where = hostname_or_id(prepared.destination)
             run.log.add(Progress(step=f"starting {prepared.affected_services_text} on {where}"))
         return replace(change, state=PLACING)

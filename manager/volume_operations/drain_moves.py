@@ -20,6 +20,7 @@ from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.orchestrator import dependencies
 from manager.orchestrator.reconcile_state import should_run
 from manager.queries.nodes import hostname_or_id, unique_name_or_id
+from manager.specs import defaults
 from manager.specs.host_paths import required_host_paths
 from manager.specs.local_volumes import bind_record_names
 from manager.store.view import View
@@ -158,15 +159,27 @@ def _needed_volumes(view: View, source: Node) -> Iterator[str]:
     there = (record.id for record in records.list_on_node(view, source.id))
     users = (one for name in there for one in move_plan.services_using(view, name, source))
     for service in {one.id: one for one in users}.values():
-        tasks = [task for task in view.find(Task, service_id=service.id) if should_run(task)]
-        if any(task.node_id not in ("", source.id) for task in tasks):
+        places = _places(view, service)
+        if any(node_id not in ("", source.id) for _, node_id in places):
             continue
-        for slot in {task.slot for task in tasks} - {0}:
+        for slot in {slot for slot, _ in places} - {0}:
             for at in homes.locate_all(view, service, slot):
                 mode = sharing.sharing_mode(view, service, records.get(view, at.volume))
                 is_at_home = at.node_id == source.id and mode is SharingMode.ONE
                 if is_at_home and not is_bind_record_name(at.volume):
                     yield at.volume
+
+
+def _places(view: View, service: Service) -> list[tuple[int, str]]:
+    """Return the slots of `service` with their nodes or "", now or after `stack start`."""
+    tasks = view.find(Task, service_id=service.id)
+    if service.stopped_at is None or service.spec.mode.replicated is None:
+        return [(task.slot, task.node_id) for task in tasks if should_run(task)]
+    # As in `replicated.py`: the lowest of the stopped slots start again, and then unused ones.
+    stopped = sorted(slot for slot, task in {t.slot: t for t in tasks}.items() if task.was_stopped)
+    count = defaults.replicas(service.spec)
+    slots = list(dict.fromkeys((*stopped, *range(1, count + 1))))[:count]
+    return [(slot, at.node_id) for slot in slots for at in homes.locate_all(view, service, slot)]
 
 
 def _dependencies_first(view: View, groups: list[_Group]) -> list[_Group]:

@@ -62,6 +62,11 @@ class PreparedChange(msgspec.Struct, frozen=True, kw_only=True):
         return [service for service in self.services if service.id != self.change.id]
 
     @property
+    def interrupted_services(self) -> list[Service]:
+        """Return the services that stop for the change, and start again after it."""
+        return [service for service in self.affected_services if service.stopped_at is None]
+
+    @property
     def title(self) -> str:
         """Return a text such as "move of volume data to m3"."""
         change = self.change
@@ -74,11 +79,11 @@ class PreparedChange(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def affected_services_text(self) -> str:
         """Return what stops for the change, such as "service db" or "replica db.2"."""
-        names, change = [service.spec.name for service in self.affected_services], self.change
+        names, change = [service.spec.name for service in self.interrupted_services], self.change
         if change.is_of_one_slot:
             slots = (
                 (user, first_slot_mounting(user, name))
-                for user in self.affected_services
+                for user in self.interrupted_services
                 for name in change.volume_names
             )
             names = list(dict.fromkeys(f"{user.spec.name}.{slot}" for user, slot in slots if slot))
@@ -88,7 +93,7 @@ class PreparedChange(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def stop_announcement(self) -> str:
         """Return the line that comes before any task stops, or "" if none does."""
-        if self.change.is_online or not self.affected_services:
+        if self.change.is_online or not self.interrupted_services:
             return ""
         reason = f", because {self.stop_reason}" if self.stop_reason else ""
         return f"stopping {self.affected_services_text}{reason}"

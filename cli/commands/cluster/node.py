@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -203,7 +203,9 @@ def drain(
     if dry_run:
         _show_plan(client, found, found["Spec"] | drained, dry_run, moves)
         return
-    waiting = _change(client, found, drained, drains=True)
+    waiting = _change(client, found, drained)
+    moved = {name for move in moves or () for name in move["Volumes"]}
+    _explain_volumes(client, found, has_waiting=bool(waiting), moved=moved)
     click.echo(ref)
     if wait or move_volumes:
         timeout_s = None if timeout is None else timeout / 1e9
@@ -347,13 +349,9 @@ def _with_newest(client: Client, found: Node, change: Callable[[Node], T]) -> T:
     return change(found)
 
 
-def _change(
-    client: Client, found: Node, fields: dict[str, str], *, drains: bool = False
-) -> set[str]:
+def _change(client: Client, found: Node, fields: dict[str, str]) -> set[str]:
     """Change these `fields` of the node's spec. Return the services that will wait."""
-    return _with_newest(
-        client, found, lambda node: _apply(client, node, node["Spec"] | fields, drains=drains)
-    )
+    return _with_newest(client, found, lambda node: _apply(client, node, node["Spec"] | fields))
 
 
 def _apply(client: Client, found: Node, spec: dict[str, Any], *, drains: bool = False) -> set[str]:
@@ -373,11 +371,13 @@ def _apply(client: Client, found: Node, spec: dict[str, Any], *, drains: bool = 
     return waiting
 
 
-def _explain_volumes(client: Client, found: Node, *, has_waiting: bool) -> None:
+def _explain_volumes(
+    client: Client, found: Node, *, has_waiting: bool, moved: Container[str] = ()
+) -> None:
     name = _hostname(found) or found["ID"]
     moves = drain_moves.fetch_advice(client, found["ID"]) if has_waiting else []
     try:
-        note_remaining_volumes(client, found["ID"], name, with_remedy=not moves)
+        note_remaining_volumes(client, found["ID"], name, with_remedy=not moves, moved=moved)
     except CliError as error:
         click.echo(f"Warning: the local volumes of {name} are unknown: {error}", err=True)
     if moves:

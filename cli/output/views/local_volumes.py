@@ -1,6 +1,6 @@
 """Shows the local volumes that stay on a node that is drained or leaves its cluster."""
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Any
 
 import click
@@ -39,17 +39,20 @@ def is_unknown_api_path(error: ApiError) -> bool:
     return error.reason is Reason.UNKNOWN_ROUTE
 
 
-def note_remaining_volumes(client: Client, node_id: str, node: str, *, with_remedy: bool) -> None:
+def note_remaining_volumes(
+    client: Client, node_id: str, node: str, *, with_remedy: bool, moved: Container[str] = ()
+) -> None:
     """Name the volumes of a node that is drained.
 
-    Unlike `show_remaining_volumes`, this measures nothing.
+    Unlike `show_remaining_volumes`, this measures nothing. The volumes in `moved` have just left,
+    which the node may not have reported yet.
     """
     found = fetch_volume_copies(client, node=node_id)
     names = [
         each["Name"]
         + (f" (of {fmt.truncated_list(each['Services'], 3)})" if each["Services"] else "")
         for each in sorted(found, key=lambda each: not each["Services"])
-        if each["State"] != "mounted" and not _is_leftover(each)
+        if each["State"] != "mounted" and not _is_leftover(each) and each["Name"] not in moved
     ]
     if names:
         text = f"draining moves no files. These volumes stay on {node}: {fmt.truncated_list(names)}"

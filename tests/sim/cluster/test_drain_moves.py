@@ -1,5 +1,6 @@
 """A drain names the moves that keep its services running, and `--move-volumes` carries them out."""
 
+import json
 import re
 from unittest.mock import patch
 
@@ -181,3 +182,38 @@ async def test_a_move_does_not_fail_for_a_page_that_needs_the_next_move():
         await cluster.shoal("node drain --wait w1")
         await cluster.shoal("node drain --move-volumes w1")
         assert places(cluster, services) == {"m1"}
+
+
+@pytest.mark.parametrize("stopped", ["", "api front queue"])
+async def test_the_volumes_of_stopped_services_move_and_nothing_starts(stopped):
+    services = SHOP | {"queue": {"image": "queue", "volumes": []}}
+    async with simulated_cluster(workers=1) as cluster:
+        cluster.registry.push("queue:latest", volumes=("/data",))
+        await deploy_on_w1(cluster, services)
+        await cluster.settle()
+        await cluster.shoal(f"stack stop a {stopped}")
+        before = len(cluster.started)
+        said = await output_of(cluster, "node drain --move-volumes w1")
+        assert re.findall("starting service (.*) on", said) == ["a_db"] * bool(stopped)
+        assert "draining moves no files" not in said
+        await cluster.settle()
+        assert [one.service for one in cluster.started[before:]] == ["a_db"] * bool(stopped)
+        await cluster.shoal("stack start a")
+        assert places(cluster, services) == {"m1"}
+
+
+async def test_stopped_replicas_stay_apart_and_a_service_without_replicas_stays():
+    own = {"image": "kv", "volumes": ["kv:/data"], "deploy": {"replicas": 2}}
+    file = {
+        "services": {"kv": own, "off": {"image": "db", "volumes": ["off:/data"]}},
+        "volumes": {"kv": {"name": "kv-{{.Task.Slot}}"}, "off": {}},
+    }
+    async with simulated_cluster(workers=2) as cluster:
+        cluster.write({"compose.yaml": json.dumps(file)})
+        await cluster.shoal("stack deploy a")
+        used = {process.machine.name for process in cluster.running()}
+        await cluster.shoal("service scale a_off=0")
+        await cluster.shoal("stack stop a")
+        for name in used:
+            assert "moving" not in await output_of(cluster, "node drain --move-volumes", name)
+            await cluster.shoal("node activate", name)
