@@ -189,16 +189,19 @@ def _name_anonymous_volumes(spec: Spec, service: _Service) -> None:
     )
     mounts = container_spec(spec).get("Mounts") or []
     in_use = {mount.get("Source") for mount in container_spec(service.deployed).get("Mounts") or ()}
+    targets = {PurePosixPath(mount["Target"]) for mount in mounts}
+    sources = {mount.get("Source") for mount in mounts}
     for mount in mounts:
-        if _may_hold_data(mount, mounts):
+        if _may_hold_data(mount, targets):
             name = "-".join([spec["Name"], *re.findall(r"[A-Za-z0-9_.]+", mount["Target"])])
-            if (is_single or name in in_use) and all(one.get("Source") != name for one in mounts):
+            if (is_single or name in in_use) and name not in sources:
+                sources.add(name)
                 options = mount.get("VolumeOptions") or {}
                 own = options.get("Labels", {}) | {extension_labels.STACK: service.stack}
                 mount.update(Source=name, VolumeOptions=options | {"Labels": own})
 
 
-def _may_hold_data(mount: Spec, mounts: list[Spec]) -> bool:
+def _may_hold_data(mount: Spec, targets: set[PurePosixPath]) -> bool:
     """Whether `mount` is an anonymous volume, and not one that only uncovers the image's files."""
     path = PurePosixPath(mount["Target"])
     return (
@@ -206,7 +209,7 @@ def _may_hold_data(mount: Spec, mounts: list[Spec]) -> bool:
         and not (mount.get("Source") or mount.get("ReadOnly"))
         and not (mount.get("VolumeOptions") or {}).get("DriverConfig")
         and path.name != "node_modules"
-        and not any(PurePosixPath(other["Target"]) in path.parents for other in mounts)
+        and targets.isdisjoint(path.parents)
     )
 
 

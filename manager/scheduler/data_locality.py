@@ -390,11 +390,10 @@ def _with_files_of_replicas(
         return
     name = consumers.consumer_name(service)
     for record, _ in sharing.volume_records_for_slot(view, service, task.slot, task.spec):
-        if sharing.shares_by_default(view, service, record):
-            own = (copy for copy in records.copies_in_use(view, record) if name in copy.users)
-            ids = {copy.node_id for copy in (*own, *record.copies_in_state(CopyState.FOUND))}
-            if len(ids) > 1:
-                yield _infos(nodes, ids)
+        own = (copy for copy in records.copies_in_use(view, record) if name in copy.users)
+        ids = {copy.node_id for copy in (*own, *record.copies_in_state(CopyState.FOUND))}
+        if len(ids) > 1 and sharing.shares_by_default(view, service, record):
+            yield _infos(nodes, ids)
 
 
 def _add_note(cause: Cause, notes: Iterable[Cause]) -> Cause:

@@ -61,6 +61,8 @@ from manager.volume_rules import missing_bind_sources
 # Maximum number of tasks per transaction. More tasks would need a large Raft entry, and block the
 # event loop.
 TASKS_PER_TX = 500
+# A pass also ends after tasks with so many volumes, because each has a home to look up and store.
+VOLUMES_PER_TX = 50
 # For so long after a task has stopped, its successor goes before tasks that are bound to a node.
 # This outlasts the waits for nodes and for the replacements of crashed tasks.
 SUCCESSOR_FIRST = dt.timedelta(seconds=10)
@@ -104,6 +106,7 @@ class Scheduler:
         self._silence_read_for: tuple[int, dt.datetime] | None = None  # version and time of a pass
         self._poll_at: dt.datetime | None = None
         self._outgoing: dict[str, int] = {}  # `outgoing_memory` by node id, for one pass
+        self._volumes_left = 0  # of VOLUMES_PER_TX, for one pass
         self._short_of_room: set[str] = set()  # ids of those in `_stuck` that a report may help
         # The stacks of waiting sidecars and owners. Each depends on the other's tasks and spec.
         self._sidecar_stacks: set[str] = set()
@@ -278,7 +281,7 @@ class Scheduler:
     def reconcile(self, tx: Tx, now: dt.datetime) -> None:
         self._read_reports()
         self._read_silence(tx, now)
-        self._outgoing = {}
+        self._outgoing, self._volumes_left = {}, VOLUMES_PER_TX
         if self._poll_at is not None and not now < self._poll_at <= now + REPORTS_POLL:
             self._poll_at = None
             for id in sorted(self._short_of_room & self._stuck.keys()):
@@ -499,12 +502,14 @@ class Scheduler:
 
     def _take(self, tx: Tx, ids: Iterable[str]) -> Iterable[Task]:
         for id in ids:
-            if tx.is_full:
+            if tx.is_full or self._volumes_left <= 0:
                 return
             del self._dirty[id]
             self._stuck.pop(id, None)
             task = tx.get(Task, id)
             if task is not None:
+                if has_local_data(task.spec):
+                    self._volumes_left -= sum(1 for _ in volume_mounts(task.spec))
                 yield task
 
     def _check(self, tx: Tx, task: Task, now: dt.datetime) -> None:

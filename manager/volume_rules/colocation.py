@@ -67,6 +67,7 @@ def find_group(view: View, service: Service, planned: Sequence[ServiceSpec] = ()
             stored = (
                 other
                 for other in view.find(Service, volume=volume)
+                if other.spec.name not in seen
                 if not other.pending_delete and other.spec.name not in planned_names
                 if volume in sharing.pinned_volumes(view, other, 1)
             )

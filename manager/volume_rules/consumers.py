@@ -160,6 +160,8 @@ def classify_conflict(
     `task` belongs to `other`, and may have an earlier spec. Tags do not count, because another
     version of a database destroys the files just as well.
     """
+    if one.id == other.id:
+        return WriterConflict.NONE
     spec, slot = (task.spec, task.slot) if task is not None else (other.spec.task_template, -1)
     a, b = (s.container_spec or ContainerSpec() for s in (one.spec.task_template, spec))
     is_same_image = not image_repo_and_digest(a.image).isdisjoint(image_repo_and_digest(b.image))
@@ -169,7 +171,7 @@ def classify_conflict(
     database = our_kind.database if is_one_database else None
     is_same = is_same_image and (a.command, a.args) == (b.command, b.args)
     are_servers = database is not None or (is_same_image and both_serve)
-    if one.id == other.id or not (are_servers or (is_same and not _are_siblings(one, other))):
+    if not (are_servers or (is_same and not _are_siblings(one, other))):
         return WriterConflict.NONE
     names = volume_record_name(one, volume), volume_record_name(other, volume)
     ours, theirs = writable_mounts(one, names[0]), writable_mounts(other, names[1], slot, spec)

@@ -59,6 +59,9 @@ def find_volume_hazards(view: View, service: Service) -> Iterator[Problem]:
 
 def _check_copies(view: View, service: Service, record: VolumeRecord) -> Iterator[Problem]:
     """Yield a problem if the files are lost, older, left behind or split."""
+    is_whole = not record.is_outdated and not any(copy.is_lost for copy in record.copies)
+    if is_whole and len(record.copies) < 2:
+        return
     is_each = sharing.sharing_mode(view, service, record) is SharingMode.EACH
     if is_each and (record.is_bind_mount or allows_per_node_files(service)):
         return
@@ -306,6 +309,8 @@ def _stale_copy_problem(
 
 def _check_replicas(view: View, service: Service, record: VolumeRecord) -> Iterator[Problem]:
     """Yield a problem if the spec leaves open who may write to the files, or where they are."""
+    if local_volumes.max_concurrent_tasks(service) <= 1:
+        return
     if sharing.has_scratch_per_node(view, service, record):
         return
     volume = record.id
@@ -418,12 +423,10 @@ def _check_mounted_databases(view: View, service: Service) -> Iterator[Problem]:
     """
     for volume in local_volumes.task_volumes(service, 1) if consumers.is_always_on(service) else ():
         name = volume.name
-        if volume.scope in (
-            VolumeScope.NODE,
-            VolumeScope.TASK,
-        ) or not consumers.has_database_on_volume(service, name):
+        if volume.scope in (VolumeScope.NODE, VolumeScope.TASK):
             continue
-        if not volume.is_plain or records.is_remote_storage(records.get(view, name)):
+        is_mounted = not volume.is_plain or records.is_remote_storage(records.get(view, name))
+        if is_mounted and consumers.has_database_on_volume(service, name):
             others = filter(consumers.is_always_on, consumers.services_mounting(view, name))
             for twin in consumers.duplicate_services(name, service, others)[:1]:
                 yield _two_writers(service, twin, name, is_same=True)

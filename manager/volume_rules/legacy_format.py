@@ -112,6 +112,8 @@ def _tasks(
     """Yield the tasks that show a copy, and whether each is the last one of its slot."""
     has_homes = not _is_data_older(view, _HOMES_RELEASE)
     for service in services:
+        if not any(map(nodes.was_ever_placed, view.find(Task, service_id=service.id))):
+            continue
         is_at_home = consumers.consumer_name(service) in stored and (
             local_volumes.max_concurrent_tasks(service) <= 1
             or extensions.parse_stored(service.spec).volumes
@@ -134,6 +136,8 @@ def _tasks(
 def _together(view: View, name: str, copies: list[VolumeCopy]) -> tuple[str, ...]:
     """Return the twins that have been on one node. Those without a home have only their tasks."""
     services = consumers.all_services_mounting(view, name)
+    if len(services) < 2:
+        return ()
     twins = [
         s
         for s in services

@@ -61,6 +61,12 @@ def list_on_node(view: View, node_id: str) -> list[VolumeRecord]:
     return [record for record in found if record.find_copy(node_id) is not None]
 
 
+def has_any_on_node(view: View, node_id: str) -> bool:
+    """Whether `list_on_node` may return a record."""
+    is_stored = view.has(VolumeRecord, node_id=node_id)
+    return is_stored or bool(legacy_format.volume_names(view, node_id))
+
+
 def list_for_service(view: View, service: Service) -> list[VolumeRecord]:
     """Return the records of the plain volumes and the directories that `service` mounts."""
     return [get(view, name) for name in local_volumes.volume_record_names(service)]
