@@ -21,6 +21,11 @@ async def run_cpu_bound(steps: int, work: Callable[[], T]) -> T:
     """
     if steps <= STEPS_ON_LOOP:
         return work()
+    return await run_in_thread(work)
+
+
+async def run_in_thread(work: Callable[[], T]) -> T:
+    """Do the same as `run_cpu_bound`, for work whose size is not known before."""
     # With the context, because what the store shows depends on the current caller.
     run = contextvars.copy_context().run
     return await asyncio.get_running_loop().run_in_executor(_thread, run, work)

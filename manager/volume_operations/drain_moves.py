@@ -1,5 +1,6 @@
 """Plans the moves of volumes after which each service of a node can run on another one."""
 
+import asyncio
 import contextlib
 import shlex
 from collections import Counter
@@ -8,6 +9,7 @@ from graphlib import CycleError, TopologicalSorter
 
 import msgspec
 
+from common.cpu_offload import run_in_thread
 from common.errors import Conflict, ShoalError, describe_error
 from common.model.base import Model
 from common.model.extension_labels import STACK
@@ -52,6 +54,10 @@ class _Group(msgspec.Struct, frozen=True):
     services: tuple[Service, ...]
     is_of_one_slot: bool
 
+    @property
+    def names(self) -> tuple[str, ...]:
+        return tuple(sorted(service.spec.name for service in self.services))
+
 
 class DrainMovePlanner:
     """Plans the moves of one drain. Each allows for the resources that earlier moves take."""
@@ -74,48 +80,91 @@ class DrainMovePlanner:
         self._load = Counter(task.node_id for task in view.all(Task) if should_run(task))
 
     async def plan(self, *, asks_nodes: bool) -> list[DrainMove]:
-        """Return the moves in their order. `asks_nodes` adds the slow checks of files and disks."""
-        found = []
-        for group in _dependencies_first(self._view, _groups(self._view, self._source)):
-            names = tuple(sorted(service.spec.name for service in group.services))
-            move = DrainMove(volumes=group.volumes, services=names)
-            try:
-                node = await self._choose(group, asks_nodes=asks_nodes)
-            except Conflict as error:
-                found.append(msgspec.structs.replace(move, obstacle=str(error)))
+        """Return the moves in their order. `asks_nodes` adds the slow checks of files and disks.
+
+        A dry run costs as much for one group as for many. So groups are tried together, and ever
+        fewer of them only while that fails.
+        """
+        view = self._view
+        groups = await run_in_thread(lambda: _dependencies_first(view, _groups(view, self._source)))
+        found: list[DrainMove] = []
+        count = len(groups)
+        while left := groups[len(found) :]:
+            if count == 1 or asks_nodes:
+                found.append(await self._plan_alone(left[0], asks_nodes=asks_nodes))
+                count = 1 if found[-1].obstacle else 2
+            elif moves := await self._plan_together(left[:count]):
+                found += moves
+                count *= 2
             else:
-                name = unique_name_or_id(self._view, node.id)
-                command = _command(self._view, group.volumes[0], self._source, name)
-                found.append(msgspec.structs.replace(move, to_node=name, command=command))
+                count = max(min(count, len(left)) // 2, 1)
         return found
+
+    async def _plan_together(self, groups: list[_Group]) -> list[DrainMove]:
+        """Give each group its best node. Return no moves if one of them would not run there."""
+        load, planned, found = self._load.copy(), [], []
+        for group in groups:
+            try:
+                node = (await self._candidates(group, load))[0]
+                _check_not_pinned(self._view, group, self._source, node)
+            except Conflict as error:
+                found.append(_blocked(group, error))
+                continue
+            planned.append(_simulated_move(group, self._source, node))
+            load[node.id] += len(group.services)
+            found.append(self._describe(group, node))
+        try:
+            await self._moves.check_placements(planned, self._source, self._planned)
+        except ShoalError:
+            return []
+        self._planned += planned
+        self._load = load
+        return found
+
+    async def _plan_alone(self, group: _Group, *, asks_nodes: bool) -> DrainMove:
+        try:
+            return self._describe(group, await self._choose(group, asks_nodes=asks_nodes))
+        except Conflict as error:
+            return _blocked(group, error)
 
     async def _choose(self, group: _Group, *, asks_nodes: bool) -> Node:
         """Return the node with the fewest tasks that can take `group`. Raises Conflict."""
-        _check_source(self._view, group, self._source)
-        missing = await self._missing_paths(group)
-        suitable, unsuitable, refusals = [], [], []
-        for node in sorted(self._others(), key=lambda n: (self._load[n.id], hostname_or_id(n))):
-            try:
-                _check_destination(self._view, group, self._source, node, missing.get(node.id, ()))
-                suitable.append(node)
-            except Conflict as error:
-                unsuitable.append(str(error))
-        for node in suitable[:SIMULATED_MAX]:
+        refusals = []
+        for node in (await self._candidates(group, self._load))[:SIMULATED_MAX]:
             move = _simulated_move(group, self._source, node)
             try:
-                await self._moves.check_placement(
-                    group.services, move, self._source, node, earlier=self._planned
-                )
+                await self._moves.check_placements([move], self._source, self._planned)
                 if asks_nodes:
                     await self._moves.prepare(group.volumes[0], node.id, self._source.id)
             except ShoalError as error:
                 refusals.append(describe_error(error))
                 continue
             _check_not_pinned(self._view, group, self._source, node)
-            self._planned.append((group.services, move))
+            self._planned.append(move)
             self._load[node.id] += len(group.services)
             return node
-        raise Conflict([*refusals, *unsuitable, "no other node is ready and active"][0])
+        raise Conflict(refusals[0])
+
+    async def _candidates(self, group: _Group, load: Counter[str]) -> list[Node]:
+        """Return the nodes that are worth a dry run, the emptiest first. Raises Conflict."""
+        await asyncio.sleep(0)  # a node may have hundreds of groups
+        _check_source(self._view, group, self._source)
+        missing = await self._missing_paths(group)
+        suitable, unsuitable = [], []
+        for node in sorted(self._others(), key=lambda n: (load[n.id], hostname_or_id(n))):
+            try:
+                _check_destination(self._view, group, self._source, node, missing.get(node.id, ()))
+                suitable.append(node)
+            except Conflict as error:
+                unsuitable.append(str(error))
+        if not suitable:
+            raise Conflict([*unsuitable, "no other node is ready and active"][0])
+        return suitable
+
+    def _describe(self, group: _Group, node: Node) -> DrainMove:
+        name = unique_name_or_id(self._view, node.id)
+        command = _command(self._view, group.volumes[0], self._source, name)
+        return DrainMove(volumes=group.volumes, services=group.names, to_node=name, command=command)
 
     async def _missing_paths(self, group: _Group) -> dict[str, list[str]]:
         """Return the needed paths of the drained node that others are known to lack, by node id."""
@@ -137,6 +186,10 @@ class DrainMovePlanner:
                 with contextlib.suppress(Conflict):
                     move_plan.check_node_usable(node, is_new=True)
                     yield node
+
+
+def _blocked(group: _Group, error: Conflict) -> DrainMove:
+    return DrainMove(volumes=group.volumes, services=group.names, obstacle=str(error))
 
 
 def _groups(view: View, source: Node) -> list[_Group]:
@@ -185,14 +238,23 @@ def _places(view: View, service: Service) -> list[tuple[int, str]]:
 def _dependencies_first(view: View, groups: list[_Group]) -> list[_Group]:
     """On a node that is drained already, a service starts only after its database has moved."""
     order = TopologicalSorter[int](dict.fromkeys(range(len(groups)), ()))
+    dependents: dict[str, list[str]] = {}
+    for service in view.all(Service):
+        for name in dependencies.dependency_names(service.spec):
+            dependents.setdefault(name, []).append(service.spec.name.lower())
+    groups_of: dict[str, list[int]] = {}
+    for index, group in enumerate(groups):
+        for name in group.names:
+            groups_of.setdefault(name.lower(), []).append(index)
     for first, group in enumerate(groups):
-        reached = list(group.services)
-        for service in reached:
-            reached += [one for one in dependencies.dependents(view, service) if one not in reached]
-        dependents = reached[len(group.services) :]
-        for later, other in enumerate(groups):
-            if any(service in dependents for service in other.services):
-                order.add(later, first)
+        own = {name.lower() for name in group.names}
+        reached, queue = set(own), list(own)
+        while queue:
+            further = set(dependents.get(queue.pop(), ())) - reached
+            reached |= further
+            queue += further
+        for later in sorted({index for name in reached - own for index in groups_of.get(name, ())}):
+            order.add(later, first)
     try:
         return [groups[index] for index in order.static_order()]
     except CycleError:
@@ -243,14 +305,15 @@ def _check_destination(
             )
 
 
-def _simulated_move(group: _Group, source: Node, destination: Node) -> Move:
-    return Move(
+def _simulated_move(group: _Group, source: Node, destination: Node) -> move_checks.PlannedChange:
+    move = Move(
         id="planned",
         source=source.id,
         destination=destination.id,
         volumes=tuple(CompanionVolume(name=name, old_name="") for name in group.volumes),
         is_of_one_slot=group.is_of_one_slot,
     )
+    return group.services, move, destination
 
 
 def _command(view: View, volume: str, source: Node, destination: str) -> str:

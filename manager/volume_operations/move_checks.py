@@ -30,7 +30,7 @@ from manager.volume_operations import change_state, move_plan
 from manager.volume_operations.change_types import Change, Move
 from manager.volume_rules import colocation, consumers, homes, record_updates, records, sharing
 
-PlannedChange = tuple[Sequence[Service], Change]
+PlannedChange = tuple[Sequence[Service], Change, Node]  # the node is the destination
 
 
 async def check_placement(
@@ -41,21 +41,35 @@ async def check_placement(
     new: Node,
     now: dt.datetime,
     emptied: Mapping[str, bool] | None = None,
-    earlier: Sequence[PlannedChange] = (),
 ) -> None:
     """Raise Conflict if the scheduler would not place `services` on the new node.
 
-    For `emptied`, see `PreparedChange`. The changes in `earlier` need their room, too.
+    For `emptied`, see `PreparedChange`.
     """
     for service in services:
         move_plan.check_constraints(service, old, new)
+    await check_placements(planner, [(services, change, new)], old, now, emptied)
 
-    changes = [*earlier, (services, change)]
+
+async def check_placements(
+    planner: Planner,
+    checked: Sequence[PlannedChange],
+    old: Node,
+    now: dt.datetime,
+    emptied: Mapping[str, bool] | None = None,
+    earlier: Sequence[PlannedChange] = (),
+) -> None:
+    """Do the dry run of `check_placement` for several changes together.
+
+    The changes in `earlier` need their room, too.
+    """
+    changes = [*earlier, *checked]
 
     def write(tx: Tx) -> None:
-        if isinstance(change, Move):
-            check_partners(tx, services, new)
-        for users, each in changes:
+        for users, each, node in checked:
+            if isinstance(each, Move):
+                check_partners(tx, users, node)
+        for users, each, _ in changes:
             calm = [replace(service, update_status=None) for service in users]
             for service in calm:
                 change_state.stop_tasks(tx, service, each)
@@ -63,13 +77,18 @@ async def check_placement(
             move_plan.repin_services(tx, calm, each, now)
 
     # If the room is not enough for all that go there, the scheduler may leave out any of them.
-    arriving = (users for users, each in changes if each.destination == change.destination)
-    names = {service.spec.name for users in arriving for service in users}
+    ids = {node.id for _, _, node in checked}
+    arriving: dict[str, list[tuple[Change, Node]]] = {}
+    for users, each, node in changes:
+        for service in users if node.id in ids else ():
+            arriving.setdefault(service.spec.name, []).append((each, node))
+    has_services = any(users for users, _, _ in checked)
     # If the simulation takes too long, skip this check
     with contextlib.suppress(Unavailable):
-        for step in (await planner.plan(write)).steps if services else ():
-            if step.service not in names:
+        for step in (await planner.plan(write)).steps if has_services else ():
+            if step.service not in arriving:
                 continue
+            change, new = arriving[step.service][-1]
             if step.reason_code in NO_SUITABLE_NODE:
                 # matches text: only to shorten it, as the volumes are not there yet
                 reason = (
@@ -85,7 +104,8 @@ async def check_placement(
                     f"service {step.service} would not start again: a new task {step.reason}. "
                     f"Correct that first, or stop it: shoal service scale {step.service}=0"
                 )
-            if step.leaves_volumes and step.to_node != hostname_or_id(new):
+            hostnames = [hostname_or_id(node) for _, node in arriving[step.service]]
+            if step.leaves_volumes and step.to_node not in hostnames:
                 raise Conflict(
                     f"service {step.service} cannot run on {hostname_or_id(new)}: the node lacks "
                     "something that its tasks need, such as resources or a port"

@@ -22,6 +22,7 @@ from common.model.service import (
 from common.model.task import Placement, Task
 from common.model.volume import CopyState
 from manager.audit.storage import current_author
+from manager.control.chunked_iteration import by_age
 from manager.orchestrator.reconcile_state import has_exited
 from manager.queries import sidecars
 from manager.queries.nodes import hostname_or_id, node_removal_commands
@@ -70,9 +71,10 @@ def services_using(view: View, volume: str, source: Node) -> list[Service]:
 
     Jobs are left out, and keep their constraints.
     """
+    named = (*view.find(Service, volume=volume), *view.find(Service, volume_template=True))
     return [
         service
-        for service in view.find(Service)
+        for service in sorted({one.id: one for one in named}.values(), key=by_age)
         if not service.pending_delete
         and not service.spec.mode.is_job
         and (slot := first_slot_mounting(service, volume, source)) is not None
@@ -226,8 +228,8 @@ def check_services_movable(
                 f"{volume}, and a constraint is for all tasks. Keep them on {name} first: shoal "
                 f"service update --constraint-add node.hostname=={name} {own}"
             )
-    for job in view.find(Service):
-        if not job.spec.mode.is_job or is_backup_job(job):  # a backup is stopped instead
+    for job in (*view.find(Service, mode="replicated-job"), *view.find(Service, mode="global-job")):
+        if is_backup_job(job):  # it is stopped instead
             continue
         if source.id in _nodes(view, job, volume, source):
             raise Conflict(

@@ -245,12 +245,21 @@ class VolumeMoves:
         old: Node,
         new: Node,
         emptied: dict[str, bool] | None = None,
-        earlier: Sequence[move_checks.PlannedChange] = (),
     ) -> None:
         """Raise Conflict if the scheduler would not place `services` on the new node."""
         await move_checks.check_placement(
-            self.planner, services, change, old, new, self._clock.now(), emptied, earlier
+            self.planner, services, change, old, new, self._clock.now(), emptied
         )
+
+    async def check_placements(
+        self,
+        checked: Sequence[move_checks.PlannedChange],
+        old: Node,
+        earlier: Sequence[move_checks.PlannedChange],
+    ) -> None:
+        """Raise Conflict if the scheduler would not follow all these changes after `earlier`."""
+        now = self._clock.now()
+        await move_checks.check_placements(self.planner, checked, old, now, earlier=earlier)
 
     async def _copy(self, move: Move, new: Node, total: int) -> AsyncGenerator[Progress, None]:
         """Copy the files of all volumes to the new node, which then checks the copies."""
