@@ -219,12 +219,14 @@ def group_by_writers(found: Iterable[CoveredVolume]) -> list[list[CoveredVolume]
     """Return `found` in groups that need one pause, because a service writes to several of them."""
     of_writer: dict[tuple[str, str], list[CoveredVolume]] = {}
     joined: dict[int, list[CoveredVolume]] = {}
+    own_keys: dict[int, list[tuple[str, str]]] = {}
     for target in found:
         keys = [(target.record.home, writer.id) for writer in target.writing_services]
         earlier = {id(group): group for key in keys if (group := of_writer.get(key))}
         group = [*(one for key in earlier for one in joined.pop(key)), target]
         joined[id(group)] = group
-        of_writer |= {(one.record.home, w.id): group for one in group for w in one.writing_services}
+        own_keys[id(target)] = keys
+        of_writer |= {key: group for one in group for key in own_keys[id(one)]}
     return [sorted(group, key=lambda one: one.name) for group in joined.values()]
 
 

@@ -5,11 +5,12 @@ import contextlib
 import datetime as dt
 from collections.abc import AsyncGenerator, Callable, Collection, Coroutine, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 from common.asyncio_tasks import cancel_and_wait
 from common.clock import Clock
+from common.cpu_offload import run_in_thread
 from common.errors import Conflict, Invalid, Unavailable, describe_error
 from common.model.backups import CLUSTER, REPOSITORY, BackupPlan, BackupStatus, Snapshot
 from common.model.caller_context import acting_as, non_admin_caller
@@ -37,6 +38,18 @@ Key = tuple[str, str]  # the kind of a step, and the name of its first backup
 Step = Callable[[], Coroutine[Any, Any, list[str]]]
 
 
+class _Covered(NamedTuple):
+    """What one version of the store has to back up: groups of volumes, with their own intervals."""
+
+    version: int
+    groups: list[tuple[list[CoveredVolume], dt.timedelta | None]]
+
+
+def _find_covered(view: View) -> _Covered:
+    groups = coverage.group_by_writers(coverage.covered_volumes(view))
+    return _Covered(view.version, [(group, coverage.own_interval(group)) for group in groups])
+
+
 class BackupRunner:
     """One step at a time writes to the repository, because restic's locks do not wait."""
 
@@ -57,6 +70,7 @@ class BackupRunner:
     async def run(self) -> None:
         """Start what is due, until cancelled. Errors of the store end this method."""
         running: dict[Key, asyncio.Task[list[str]]] = {}
+        covered: _Covered | None = None
         async with asyncio.TaskGroup() as group:
             with self._store.watch(kinds=frozenset({BackupPlan})) as watcher:
                 while True:
@@ -65,20 +79,25 @@ class BackupRunner:
                     ) is None or plan.is_recovering:
                         await watcher.wait()
                     await asyncio.sleep(LOOK_S)
+                    if covered is None or covered.version != self._store.version:
+                        covered = await run_in_thread(partial(_find_covered, self._store.view()))
                     running = {key: task for key, task in running.items() if not task.done()}
                     # Each in a task of its own, so that a command that hangs delays no other.
-                    for key, step in self._due(self._store.view(), {*running}):
+                    for key, step in self._due(self._store.view(), covered, {*running}):
                         if key not in running:
                             running[key] = group.create_task(step(), name="scheduled backup")
 
-    def _due(self, view: View, running: Collection[Key]) -> Iterator[tuple[Key, Step]]:
+    def _due(
+        self, view: View, covered: _Covered, running: Collection[Key]
+    ) -> Iterator[tuple[Key, Step]]:
         plan, now = find_backup_plan(view), self._clock.now()
         if plan is None or plan.is_recovering or plan.is_drill:
             return
-        do, at, found = self._steps(view, plan), self._new_version(), coverage.covered_volumes(view)
+        do, at = self._steps(view, plan), self._new_version()
+        found = [volume for group, _ in covered.groups for volume in group]
         groups = [
-            group
-            for group in coverage.group_by_writers(found)
+            (group, every)
+            for group, every in covered.groups
             if not steps.blocking_operation(group, view)
         ]
 
@@ -94,8 +113,7 @@ class BackupRunner:
         def needs_check(name: str) -> bool:
             return schedule.next_verify_at(plan, status(name)) <= now
 
-        for group in groups:
-            every = coverage.own_interval(group)
+        for group, every in groups:
             if not any(is_due(one.name, one.origin.created_at, every) for one in group):
                 continue
             interim = all(is_interim(one.name, one.origin.created_at) for one in group)
@@ -107,11 +125,11 @@ class BackupRunner:
         if is_due(CLUSTER, since := coverage.newest_volume_created_at(found)):
             step = partial(do.back_up_cluster, at, is_interim=is_interim(CLUSTER, since))
             yield ("save", CLUSTER), step
-        hourly = schedule.HOUR if coverage.intervals(found) else None
+        hourly = schedule.HOUR if any(every for _, every in covered.groups) else None
         is_time = schedule.next_removal_at(plan, status(REPOSITORY), hourly) <= now
         if is_time and not steps.running_restore(view):
             yield ("save", REPOSITORY), partial(do.remove_expired, at)
-        for group in groups:
+        for group, _ in groups:
             if any(needs_check(target.name) for target in group):
                 yield ("check", group[0].name), partial(do.verify_volumes, _saved(view, group))
         if needs_check(CLUSTER):

@@ -3,12 +3,10 @@
 import dataclasses
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from common.cpu_offload import run_cpu_bound
+from common.cpu_offload import run_in_thread
 from common.model.caller_context import non_admin_caller
 from common.model.extension_labels import ROUTE, STACK
-from common.model.node import Node
 from common.model.service import Service
-from common.model.task import Task
 from common.protocol.problem import Problem
 from common.reason_codes import Reason
 from manager.api.diagnosis_subject import Subject
@@ -155,8 +153,7 @@ async def diagnose(
     await probe_now(monitor, whole, routed, QUICK_S if is_hurried else PROBE_S)
     readings = read_routes(monitor, whole, routed, is_hurried=is_hurried)
     probed = dataclasses.replace(snapshot, routes=readings)
-    steps = view.count(Task) * view.count(Node)
-    return await run_cpu_bound(steps, lambda: _run_checks_for(probed, whole, subject))
+    return await run_in_thread(lambda: _run_checks_for(probed, whole, subject))
 
 
 def _run_checks_for(

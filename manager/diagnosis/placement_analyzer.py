@@ -1,8 +1,8 @@
 """Asks the scheduler's filters which needs of a task each node does not meet."""
 
 import functools
-from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar, cast
 
 import msgspec
 
@@ -20,6 +20,8 @@ from manager.scheduler.nodeset import NodeSet
 from manager.scheduler.rebalance import plan_moves
 from manager.specs.outdated_tasks import constraints
 from manager.store.view import View
+
+T = TypeVar("T")
 
 # Only so many nodes are examined with all their tasks, because the console asks on the event loop.
 NODES_MAX = 100
@@ -91,6 +93,14 @@ class PlacementAnalyzer:
         self._reports = reports or {}
         self._read: set[str] = set()  # ids of the nodes and services whose tasks are recorded
         self._checks = 0
+        self._answers: dict[tuple[object, str], Any] = {}
+
+    def ask_once(self, question: Callable[[View, Service], T], service: Service) -> T:
+        """Return what `question` says of `service`, which many others may depend on."""
+        key = question, service.id
+        if key not in self._answers:
+            self._answers[key] = question(self.view, service)
+        return cast("T", self._answers[key])
 
     @property
     def is_work_limit_reached(self) -> bool:

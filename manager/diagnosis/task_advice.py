@@ -43,6 +43,7 @@ from manager.orchestrator.restart import has_exhausted_restarts, stop_timeout
 from manager.queries.nodes import hostname_or_id
 from manager.specs import defaults, extensions
 from manager.specs.backup_job_names import restore_job_name
+from manager.specs.extensions import Dependency
 from manager.specs.local_volumes import effective_template, has_local_data
 from manager.specs.long_running_services import must_keep_running
 from manager.specs.outdated_tasks import is_task_outdated
@@ -121,13 +122,13 @@ def _before_node(survey: PlacementAnalyzer, service: Service, tasks: Sequence[Ta
             (), ("wait: the tasks start when the volume is ready; see: " + follow,), passes=True
         )
     if task.waits_for:
-        return explain_dependencies(survey.view, service)
+        return explain_dependencies(survey, service)
     if task.status.state is TaskState.NEW:
         return _without_addresses(survey.view, service, tasks)
     return placement_advice.explain_unscheduled(survey, service, tasks)
 
 
-def explain_dependencies(view: View, service: Service) -> Advice:
+def explain_dependencies(survey: PlacementAnalyzer, service: Service) -> Advice:
     """Return the advice for a service whose tasks or update wait for other services."""
     settings = extensions.parse_stored(service.spec)
     if (
@@ -138,7 +139,7 @@ def explain_dependencies(view: View, service: Service) -> Advice:
         if service.prepared_run is None or not service.prepared_run.error:
             return Advice((), ("wait: the backup starts when the command has ended",), passes=True)
         return Advice((), (f"correct the command --backup-before of service {settings.backup_of}",))
-    unmet = dict(dependencies.find_unmet(view, service))
+    unmet = dict(survey.ask_once(_list_unmet, service))
     kept = ",".join(f"{d.name}:{d.condition}" for d in settings.depends_on if d not in unmet)
     without = "do not wait for it: " + service_update_command(service, "--depends-on", kept)
     if any(dep.is_owner for dep in unmet):  # a sidecar cannot do without its owner
@@ -162,15 +163,15 @@ def explain_dependencies(view: View, service: Service) -> Advice:
         if other.id in seen:
             continue
         seen.add(other.id)
-        further = [found for _, found in dependencies.find_unmet(view, other)]
-        if None in further or _is_stuck(view, other):
+        further = [found for _, found in survey.ask_once(_list_unmet, other)]
+        if None in further or survey.ask_once(_is_stuck, other):
             name = other.spec.name
             way = f"fix {name} first; see: " + command("why", name)
             # Without its migration, new code would run against the old data.
             is_needed = any(dep.condition == "completed" for dep in unmet)
             ways = (way,) if is_needed else (way, without)
             return Advice((f"{name} will not become ready by itself",), ways)
-        if any(map(_is_slow_to_start, view.find(Task, service_id=other.id))):
+        if survey.ask_once(_is_slow_to_start, other):
             name = other.spec.name
             way = f"wait if {name} is still at work; see: " + command("why", name)
             return Advice((f"{name} is not healthy yet, and takes longer than expected",), (way,))
@@ -195,8 +196,13 @@ def _is_never_healthy(task: Task) -> bool:
     return task.status.reason is Reason.NEVER_HEALTHY
 
 
-def _is_slow_to_start(task: Task) -> bool:
-    return is_waiting_to_run(task) and _is_never_healthy(task)
+def _list_unmet(view: View, service: Service) -> list[tuple[Dependency, Service | None]]:
+    return list(dependencies.find_unmet(view, service))
+
+
+def _is_slow_to_start(view: View, service: Service) -> bool:
+    tasks = view.find(Task, service_id=service.id)
+    return any(is_waiting_to_run(task) and _is_never_healthy(task) for task in tasks)
 
 
 def _explain_never_healthy(service: Service, tasks: Sequence[Task]) -> Advice:

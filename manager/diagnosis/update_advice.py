@@ -70,7 +70,7 @@ def explain_stuck_update(
     if any(map(task_advice.is_waiting_to_run, tasks)):
         found = task_advice.explain_missing_tasks(survey, service, tasks)
     elif waits := dependencies.wait_reasons(survey.view, service).update:
-        found = task_advice.explain_dependencies(survey.view, service)
+        found = task_advice.explain_dependencies(survey, service)
         found = Advice((waits, *found.reasons), found.ways, found.passes)
     else:
         return None

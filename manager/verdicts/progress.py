@@ -35,6 +35,7 @@ from manager.orchestrator.reconcile_state import (
     has_completed,
     has_exited,
     node_is_down,
+    node_is_drained,
     should_run,
     slot_key,
     unexpired_deadline,
@@ -46,7 +47,7 @@ from manager.specs.long_running_services import must_keep_running
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.view import View
 from manager.verdicts import crash_loops, outside_causes, successors, timeouts
-from manager.volume_rules import homes
+from manager.volume_rules import homes, records
 
 _CRASH_WATCH = dt.timedelta(seconds=30)  # a slower crash loop is not waited out
 _BOOTING = "still booting, as its CPU use shows"
@@ -205,6 +206,9 @@ def _unchanged_but(progress: ServiceProgress, cause: str) -> ServiceProgress:
 
 def _absent_home(view: View, service: Service, own_name: str) -> str:
     """Say that `service`, or one that it waits for, lacks the node with its volumes; or ""."""
+    away = filter(node_is_drained, view.all(Node))
+    if not any(records.has_any_on_node(view, node.id) for node in away):
+        return ""  # a look would otherwise walk the ancestors of each service
     for one in (service, *dependencies.blocking_services(view, service)):
         in_stack = one.spec.labels.get(STACK) == service.spec.labels.get(STACK)
         if (

@@ -66,12 +66,11 @@ async def stream_reports(
     tracker = FailureTracker(sent_at)
 
     def read(view: View, now: dt.datetime) -> ProgressByService:
-        return {
-            one.spec.name: with_wait(
-                view, _of_change(view, one.id, now, since, rollback=rollback, forced=forced), now
-            )
-            for one in services
-        }
+        found, visited = {}, set[str]()
+        for one in services:
+            own = _of_change(view, one.id, now, since, rollback=rollback, forced=forced)
+            found[one.spec.name] = with_wait(view, _with_awaited(view, own, now, visited), now)
+        return found
 
     def describe(name: str, one: ServiceProgress) -> ServiceReport:
         count = tracker.max_slot_failures(one) if one.verdict is VerdictState.WAITING else 0
@@ -127,13 +126,6 @@ def _of_change(
         nodes = f"{left} node{'s' * (left > 1)} (down or drained)"
         failure = f"the job has not completed on {nodes}; see: shoal node ls"
         return ServiceProgress("not completed", ProgressState.FAILED, failure)
-    if progress.update_wait_reason(service) or any(
-        t.waits_for for t in found.tasks if should_run(t)
-    ):
-        awaited = [
-            progress.evaluate_service(view, one, now, since) for one in _awaited(view, service)
-        ]
-        return dataclasses.replace(found, awaited=awaited)
     return found
 
 
@@ -162,15 +154,27 @@ def _of_stopped(view: View, service: Service, *, forced: bool) -> ServiceProgres
     return ServiceProgress("stopped", ProgressState.READY)
 
 
-def _awaited(view: View, service: Service) -> list[Service]:
-    """Return the services that hold up `service` or its update, directly or through others."""
-    found, queue = dict[str, Service](), [service]
+def _with_awaited(
+    view: View, found: ServiceProgress, now: dt.datetime, visited: set[str]
+) -> ServiceProgress:
+    """Add the services that hold up this one or its update, directly or through others.
+
+    Those in `visited` are left out, because the verdict needs each only once.
+    """
+    service = found.service
+    if service is None or found.is_ready:
+        return found
+    has_waiting_task = any(task.waits_for for task in found.tasks if should_run(task))
+    if not (has_waiting_task or progress.update_wait_reason(service)):
+        return found
+    awaited, queue = [], [service]
     while queue:
         for _, other in dependencies.find_unmet(view, queue.pop()):
-            if other is not None and other.id not in found:
-                found[other.id] = other
+            if other is not None and other.id not in visited:
+                visited.add(other.id)
                 queue.append(other)
-    return [*found.values()]
+                awaited.append(progress.evaluate_service(view, other, now, found.since))
+    return dataclasses.replace(found, awaited=awaited)
 
 
 def _lacks_new_replicas(service: Service, found: ServiceProgress) -> bool:
