@@ -32,6 +32,8 @@ def service_stack(spec: ServiceSpec) -> str:
 
 def is_helper_job(spec: ServiceSpec) -> bool:
     """Whether this is a job that the cluster has put next to the files of another service."""
+    if extension_labels.BACKUP_OF not in spec.labels and extension_labels.RUN_OF not in spec.labels:
+        return False  # this is asked for each volume, and reading all labels takes long
     settings = extensions.parse_stored(spec)
     return bool(settings.backup_of or settings.run_of)
 

@@ -39,7 +39,8 @@ def cluster_policy(view: View) -> str:
 
 
 def policy_label(service: Service) -> str:
-    return extensions.parse_stored(service.spec).volumes
+    has_label = extension_labels.VOLUMES in service.spec.labels
+    return extensions.parse_stored(service.spec).volumes if has_label else ""
 
 
 def service_policy(view: View, service: Service) -> str:
