@@ -1,13 +1,14 @@
 """Compares today's CPU time with that of a release: `python -m bench.regression [PART]...`.
 
     scale     some cases of `bench.scale`
+    whole     some sizes of `bench.scale --whole`: the leader's time for all operations
     store     `bench.store` with 10,000 services
     main-job  starts, updates and lists tasks on three lab machines; needs root
     release   deploys changed lines as `bench.release` does; needs root, haproxy and sshd
 
-Both versions run at once on one core, and so take turns in the kernel's time slices. `scale` and
-`store` call the inside of the code, so each version runs its own copy of them. The exit code is 1
-if the median turn takes more than 1.15 times the CPU time of the release.
+Both versions run at once on one core, and so take turns in the kernel's time slices. `scale`,
+`whole` and `store` call the inside of the code, so each version runs its own copy of them. The exit
+code is 1 if the median turn takes more than 1.15 times the CPU time of the release.
 """
 
 import argparse
@@ -17,6 +18,7 @@ import multiprocessing
 import os
 import re
 import resource
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -29,6 +31,7 @@ from typing import NamedTuple
 
 from bench.lab_service import NETWORK, LabService, cpu_time
 from bench.release import shoal_site
+from common.release_versions import is_older
 from lab import release
 from lab.cluster import Cluster
 from lab.machine import Machine
@@ -43,6 +46,8 @@ SCALE_CASES = {
     "10,000 services": "b.create --quick",
     "update of 10,000 tasks": "i.100",
 }
+WHOLE_SIZES = ("stacks-5", "stacks-50", "volumes-500")
+WHOLE_SINCE = "0.8.0"
 STORE = """
 import asyncio, time
 from bench import store
@@ -127,7 +132,15 @@ def _side(measure: Measure, code: Path, both: threading.Barrier) -> Figures:
 
 def scale(what: str, code: Path, meet: Meet) -> Figures:
     said = _python(code, "-m", "bench.scale", "--here", *SCALE_CASES[what].split())
-    return {what: sum(map(float, re.findall(r"([\d.]+) s CPU", said)))}
+    return {what: _cpu_s(said)}
+
+
+def whole(size: str, code: Path, meet: Meet) -> Figures:
+    return {size: _cpu_s(_python(code, "-m", "bench.scale", "--whole", "--here", size))}
+
+
+def _cpu_s(said: str) -> float:
+    return sum(map(float, re.findall(r"([\d.]+) s CPU", said)))
 
 
 def store(code: Path, meet: Meet) -> Figures:
@@ -175,6 +188,7 @@ def small_release(code: Path, meet: Meet) -> Figures:
 
 PARTS: dict[str, list[Measure]] = {
     "scale": [partial(scale, what) for what in SCALE_CASES],
+    "whole": [partial(whole, size) for size in WHOLE_SIZES],
     "store": [store],
     "main-job": [main_job],
     "release": [small_release],
@@ -211,8 +225,12 @@ def _lab(daemon_code: Path) -> Iterator[Cluster]:
 def _code_with_benchmarks(version: str, directory: Path) -> Path:
     """Raises LabError if git does not have `version`."""
     code = release_code(version, directory)
-    git = ["git", "-C", str(release.PRESENT), "archive", release.COMMITS[version], "bench", "lab"]
-    subprocess.run(["tar", "-xC", code], input=subprocess.check_output(git), check=True)
+    git = ["git", "-C", str(release.PRESENT), "archive", release.COMMITS[version]]
+    archive = subprocess.check_output([*git, "bench", "lab", "tests/__init__.py", "tests/support"])
+    subprocess.run(["tar", "-xC", code], input=archive, check=True)
+    if not (code / "bench/scale/whole.py").exists():  # 0.8.0 has none of its own
+        for name in ("__main__.py", "meter.py", "sizes.py", "whole.py"):
+            shutil.copy(release.PRESENT / "bench/scale" / name, code / "bench/scale")
     # Both versions get compiled modules, or one would pay for compiling them at each start.
     for package in code.iterdir():
         for root in (code, release.PRESENT):
@@ -232,8 +250,11 @@ def _arguments() -> argparse.Namespace:
         "--turns", type=int, choices=range(1, 10), default=TURNS, metavar="1…9", help="default: 3"
     )
     args = parser.parse_args()
-    args.parts = args.parts or list(PARTS)
+    lacks_whole = args.release in release.COMMITS and is_older(args.release, WHOLE_SINCE)
+    args.parts = args.parts or [part for part in PARTS if part != "whole" or not lacks_whole]
     for part in args.parts:
+        if part == "whole" and lacks_whole:
+            parser.error(f"whole needs the commands of {WHOLE_SINCE}: name a later release")
         if part not in PARTS:
             parser.error(f"{part} is not one of {', '.join(PARTS)}")
         if part in NEED_ROOT and os.geteuid():

@@ -23,10 +23,14 @@ ways:
 
 Each measurement runs in its own process, so that none is affected by the memory of another.
 `--quick` uses a tenth of most numbers. docs/performance.md has results.
+
+`--whole [SIZE]...` measures the whole product instead, at the sizes of a small company and at ten
+times these (`whole.py`). A SIZE is a dimension such as `stacks`, or one row such as `stacks-50`.
 """
 
 import argparse
 import asyncio
+import itertools
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Sequence
@@ -106,6 +110,24 @@ def measure(one: Measure) -> None:
         runner.run(run())
 
 
+def measure_whole(parser: argparse.ArgumentParser, wanted: list[str], here: str) -> None:
+    # Imported here, so that the other cases do not have the whole product in their memory.
+    from bench.scale import whole
+    from bench.scale.sizes import SIZES
+
+    if here:
+        whole.print_row(here)
+        return
+    rows = [[name for name in SIZES if one in (name, name.partition("-")[0])] for one in wanted]
+    if not all(rows):
+        parser.error(f"{wanted[rows.index([])]} is not one of {', '.join(SIZES)}")
+    whole.print_header()
+    for name in itertools.chain.from_iterable(rows or [list(SIZES)]):
+        command = [sys.executable, "-m", "bench.scale", "--whole", "--here", name]
+        if subprocess.run(command, check=False).returncode:
+            sys.exit(f"measurement {name} failed")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         prog="bench.scale",
@@ -113,9 +135,13 @@ def main() -> None:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--quick", action="store_true", help="use a tenth of most numbers")
+    parser.add_argument("--whole", action="store_true", help="run real daemons with all loops")
     parser.add_argument("--here", default="", help="make only this measurement, in this process")
     parser.add_argument("cases", nargs="*", help="letters, or one measurement such as a.decide")
     args = parser.parse_args()
+    if args.whole:
+        measure_whole(parser, args.cases, args.here)
+        return
     known = cases(10 if args.quick else 1)
     if args.here:
         letter, _, kind = args.here.partition(".")
