@@ -118,3 +118,28 @@ async def test_no_running_task_is_stopped_for_a_global_service():
         before = cluster.running()
         await create_on_workers(cluster, "--mode global --reserve-memory 2G", "agent")
         assert cluster.running() == before
+
+
+@pytest.mark.parametrize("reserve", ["--reserve-memory 10M", ""])
+async def test_a_returning_node_goes_to_the_service_whose_files_it_has(reserve, monkeypatch):
+    """`db` reserves nothing, and `app` may not run beside it. Passes end after one volume."""
+    monkeypatch.setattr("manager.scheduler.scheduler.VOLUMES_PER_TX", 1)
+    async with simulated_cluster(workers=1) as cluster:
+        for name in ("db", "files", "more"):
+            await cluster.shoal(
+                f"service create --name {name} --constraint node.role==worker "
+                f"--mount type=volume,source={name},target=/data wiki:1"
+            )
+        await cluster.shoal(
+            f"service create --name other --constraint node.role==manager {reserve} web:1"
+        )
+        await cluster.shoal("node update --availability drain w1")
+        await cluster.shoal(
+            f"service create --name app --apart db --apart files --apart more {reserve} web:1"
+        )
+        await cluster.shoal("node update --availability drain m1")
+        await asyncio.sleep(60)
+        await cluster.shoal("node update --availability active w1")
+        await asyncio.sleep(30)
+        there = {one.service for one in cluster.running() if one.machine.name == "w1"}
+        assert there == {"db", "files", "more"}

@@ -2,7 +2,12 @@
 
 from unittest.mock import patch
 
+from msgspec.structs import replace
+
+from common.model.task import TaskState
 from manager.scheduler import scheduler
+from manager.scheduler.fair_order import in_turns
+from manager.scheduler.nodeset import NodeSet
 from tests.support import build
 from tests.unit.manager.scheduler.world import World
 
@@ -36,3 +41,12 @@ async def test_large_services_share_evenly_with_few_searches():
     assert sum(counts) == 200
     assert min(counts) >= 90
     assert searches.call_count < 100
+
+
+async def test_without_reservations_pinned_tasks_come_before_a_pass_can_end():
+    world, service = World(), build.service("web")
+    free = build.task(service, slot=1, state=TaskState.NEW)
+    bound = replace(build.task(service, slot=2, state=TaskState.NEW), node_id="n1")
+    await world.put(service, free, bound)
+    turns = in_turns(world.store.view(), NodeSet(), [free.id, bound.id], lambda _: False)
+    assert turns == [[bound.id, free.id]]
