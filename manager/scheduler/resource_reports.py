@@ -1,6 +1,7 @@
 """Keeps the latest `ResourceReport` of each node, in the leader's memory only."""
 
 from collections.abc import Mapping
+from weakref import WeakKeyDictionary
 
 from common.protocol.node_resources import ResourceReport
 
@@ -13,7 +14,7 @@ class ResourceReports:
         self._reports: dict[str, ResourceReport | None] = {}
         # Those of nodes that are down. They tell how large the tasks were that need another node.
         self._lost: dict[str, ResourceReport] = {}
-        self._unread: set[str] = set()
+        self._unread: WeakKeyDictionary[object, set[str]] = WeakKeyDictionary()  # by reader
 
     @property
     def by_node(self) -> Mapping[str, ResourceReport]:
@@ -44,19 +45,23 @@ class ResourceReports:
     def on_node_down(self, node_id: str) -> None:
         if report := self._reports.pop(node_id, None):
             self._lost[node_id] = report
-            self._unread.add(node_id)
+            self._mark_changed(node_id)
 
     def forget(self, node_id: str) -> None:
         self._reports.pop(node_id, None)
         self._lost.pop(node_id, None)
-        self._unread.add(node_id)
+        self._mark_changed(node_id)
 
     def clear(self) -> None:
         for node_id in [*self._reports, *self._lost]:
             self.forget(node_id)
 
-    def take_changed(self) -> list[str]:
-        """Return the ids of the nodes that have changed since the last call. For the scheduler."""
-        changed = sorted(self._unread)
-        self._unread.clear()
+    def take_changed(self, reader: object) -> list[str]:
+        """Return the ids of the nodes that have changed since the last call of this reader."""
+        changed = sorted(self._unread.get(reader, ()))
+        self._unread[reader] = set()
         return changed
+
+    def _mark_changed(self, node_id: str) -> None:
+        for unread in self._unread.values():
+            unread.add(node_id)

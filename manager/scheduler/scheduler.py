@@ -45,10 +45,13 @@ from manager.scheduler.placement import (
 )
 from manager.scheduler.resource_reports import ResourceReports
 from manager.scheduler.room_need import (
+    estimate_room,
     estimate_rooms,
     largest,
     outgoing_memory,
+    predecessor,
     serving_predecessor,
+    waits_for_predecessor,
 )
 from manager.scheduler.sidecar_placement import SidecarPlacement, network_task_id, shares_network
 from manager.scheduler.stack_rules import StackRules
@@ -151,7 +154,7 @@ class Scheduler:
         reports = self._reports
         if reports is None:
             return
-        ids = [*reports.take_changed(), *more]
+        ids = [*reports.take_changed(self), *more]
         lost = {id: last for id in ids if (last := reports.last_before_loss(id))}
         self._nodes.put_reports(lost, is_current=False)
         self._nodes.put_reports({id: reports.get(id) for id in ids if id not in lost})
@@ -597,12 +600,21 @@ class Scheduler:
             cause = Cause(Reason.NO_ROOM_FOR_TWO, NO_ROOM_FOR_TWO)
         elif cause.reason in _LACKS_ROOM and is_replacement_unplaceable(tx, self._nodes, task):
             cause = Cause(Reason.CROWDED_OUT, cause.text + CROWDED_OUT, cause.subject)
-        if cause.reason in WAITS_FOR_ROOM:
+        if cause.reason in WAITS_FOR_ROOM or self._lacks_old_size(tx, task, cause):
             self._short_of_room.add(task.id)
         else:
             self._short_of_room.discard(task.id)
         if (task.status.err, task.status.reason) != (cause.text, cause.reason):
             tx.put(replace(task, status=replace(task.status.with_cause(cause), timestamp=now)))
+
+    def _lacks_old_size(self, view: View, task: Task, cause: Cause) -> bool:
+        """Whether `_stops_first` cannot tell yet: the old task is starting, or unmeasured."""
+        if cause.reason is not Reason.NO_ROOM or self._reports is None:
+            return False
+        old = predecessor(view, task)
+        if old is None or not old.desired_state.to_run or waits_for_predecessor(view, task):
+            return False
+        return not estimate_room(view, self._nodes, task).runs_beside
 
     def _stops_first(self, view: View, task: Task, cause: Cause) -> bool:
         """Whether the old task has to make room for `task`, because no other one is doing so."""

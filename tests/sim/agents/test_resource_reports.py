@@ -27,10 +27,10 @@ async def test_the_leader_has_the_report_of_a_ready_node_and_gets_its_changes(
         await world.until(lambda: table.has_heard(new.id) and table.has_heard(old.id))
         assert table.by_node == {new.id: REPORT}
 
-        table.take_changed()
+        table.take_changed(table)
         reports.append(replace(REPORT, memory_available=599 * MIB))
         await asyncio.sleep(60)
-        assert not table.take_changed()
+        assert not table.take_changed(table)
 
         reports.append(replace(REPORT, memory_available=100 * MIB))
         await world.until(lambda: table.get(new.id) == reports[-1])
