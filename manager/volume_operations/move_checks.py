@@ -61,7 +61,8 @@ async def check_placements(
 ) -> None:
     """Do the dry run of `check_placement` for several changes together.
 
-    The changes in `earlier` need their room, too.
+    The changes in `earlier` need their room, too. If the dry run takes too long, a single change
+    passes, and several raise Unavailable, so that the caller tries fewer.
     """
     changes = [*earlier, *checked]
 
@@ -83,8 +84,8 @@ async def check_placements(
         for service in users if node.id in ids else ():
             arriving.setdefault(service.spec.name, []).append((each, node))
     has_services = any(users for users, _, _ in checked)
-    # If the simulation takes too long, skip this check
-    with contextlib.suppress(Unavailable):
+    skipped = (Unavailable,) if len(checked) == 1 else ()
+    with contextlib.suppress(*skipped):
         for step in (await planner.plan(write)).steps if has_services else ():
             if step.service not in arriving:
                 continue

@@ -1,11 +1,14 @@
 """A drain names the moves that keep its services running, and `--move-volumes` carries them out."""
 
+import itertools
 import json
 import re
 from unittest.mock import patch
 
 import pytest
 
+from common.errors import Unavailable
+from manager.dry_run.planner import Planner
 from tests.sim.cluster.steps import deploy, output_of, placing_on
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.daemon_process import current_machine
@@ -84,6 +87,25 @@ async def test_nothing_moves_unless_there_is_room_for_all_groups_together():
         said = await output_of(cluster, "node drain --move-volumes w1", code=1)
         assert re.search("a_two cannot move: .* cannot run on m1", said)
         assert places(cluster, services) == {"w1"}
+
+
+async def test_a_dry_run_that_takes_too_long_approves_no_batch_of_moves():
+    large = {"image": "db", "deploy": {"resources": {"reservations": {"memory": "3G"}}}}
+    services = {name: large | {"volumes": [f"{name}:/data"]} for name in ("one", "two")}
+    plan, calls = Planner.plan, itertools.count(1)
+
+    async def slow_for_both(*args, **more):
+        if next(calls) == 2:  # the first one is for the drain itself
+            raise Unavailable("the dry run takes too long")
+        return await plan(*args, **more)
+
+    async with simulated_cluster(workers=1) as cluster:
+        await deploy_on_w1(cluster, services)
+        await cluster.shoal("service create --name other --reserve-memory 3G web:1")
+        with patch.object(Planner, "plan", slow_for_both):
+            said = await output_of(cluster, "node drain w1")
+        assert moves_in(said) == ["volume move a_one m1"]
+        assert "a_two cannot move" in said
 
 
 async def test_the_volumes_of_a_node_that_is_drained_already_move_with_those_of_images():
