@@ -26,14 +26,26 @@ class StaleConnections:
     # UDP connections to a published port, unless they lead to one of its backends:
     # (address family, port) -> (address, port) of the backends
     ports: dict[tuple[int, int], set[tuple[bytes, int]]] = field(default_factory=dict)
+    senders: set[str] = field(default_factory=set)  # UDP connections from these addresses
+    # Whether one of those may come from a published port, and hold a client of that port.
+    may_hold_clients: bool = False
 
     @property
-    def has_udp(self) -> bool:
-        return bool(self.idle or self.ports)
+    def is_urgent(self) -> bool:
+        """Whether UDP packets may go astray until the search."""
+        return bool(self.idle or self.ports or self.may_hold_clients)
+
+    def has_any_of(self, addresses: set[str]) -> bool:
+        """Whether the search would end connections of a new owner of one of `addresses`."""
+        return bool(self.gone & addresses or self.senders & addresses)
 
     def merge(self, later: "StaleConnections") -> "StaleConnections":
         return StaleConnections(
-            self.gone | later.gone, self.idle | later.idle, self.ports | later.ports
+            self.gone | later.gone,
+            self.idle | later.idle,
+            self.ports | later.ports,
+            self.senders | later.senders,
+            self.may_hold_clients or later.may_hold_clients,
         )
 
 
@@ -99,6 +111,7 @@ class ConntrackSweep:
 
     def _forget(self) -> None:
         stale, earlier = self.stale, self._earlier
+        conntrack.delete_udp_flows_from(self._channel, stale.senders)
         for family in (AF_INET, AF_INET6):
             ports = {port: to for (of, port), to in stale.ports.items() if of == family}
             conntrack.delete_stale_udp_flows(self._channel, family, ports)
@@ -125,9 +138,9 @@ class ConntrackSweepQueue:
 
     def add(self, stale: StaleConnections, sandbox: Sandbox | None = None) -> None:
         """Note stale connections of a sandbox, or of the machine."""
-        if stale.gone or stale.has_udp:
+        if stale.gone or stale.senders or stale.is_urgent:
             self._due[sandbox] = self._due.get(sandbox, StaleConnections()).merge(stale)
-            self.is_urgent |= stale.has_udp
+            self.is_urgent |= stale.is_urgent
 
     def remove_sandbox(self, sandbox: Sandbox) -> None:
         """Leave out a sandbox that was removed."""
@@ -136,10 +149,10 @@ class ConntrackSweepQueue:
             self._begun = None
 
     def pending_namespaces(self, *, urgent_only: bool) -> list[Sandbox | None]:
-        """Return the namespaces to search now, those with UDP connections first."""
+        """Return the namespaces to search now, the urgent ones first."""
         self.is_urgent = False
-        urgent = [place for place, stale in self._due.items() if stale.has_udp]
-        rest = [place for place, stale in self._due.items() if not stale.has_udp]
+        urgent = [place for place, stale in self._due.items() if stale.is_urgent]
+        rest = [place for place, stale in self._due.items() if not stale.is_urgent]
         return urgent if urgent_only else urgent + rest
 
     def begin_sweep(self, place: Sandbox | None) -> ConntrackSweep | None:
@@ -165,10 +178,10 @@ class ConntrackSweepQueue:
         if self._begun is None and not self._due:
             return
         reused = set(addresses)
-        if self._begun is not None and self._begun.stale.gone & reused:
+        if self._begun is not None and self._begun.stale.has_any_of(reused):
             self._begun.run()
             self.end_sweep()
-        for place in [place for place, stale in self._due.items() if stale.gone & reused]:
+        for place in [place for place, stale in self._due.items() if stale.has_any_of(reused)]:
             search = self._take(place)
             search.run()
             self._check(search)
@@ -184,5 +197,5 @@ class ConntrackSweepQueue:
             self._due[search.sandbox] = search.stale.merge(
                 self._due.get(search.sandbox, StaleConnections())
             )
-            self.is_urgent |= search.stale.has_udp
+            self.is_urgent |= search.stale.is_urgent
             raise search.error

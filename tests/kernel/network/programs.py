@@ -197,6 +197,28 @@ def keep(address: str, port: int, kind: str) -> None:
                 say(f"!{type(error).__name__}")
 
 
+def push(port: int, address: str, to: int) -> None:
+    """Send one UDP packet from `port`, even if a server listens there."""
+    with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_UDP) as sock:
+        sock.sendto(struct.pack("!HHHH", port, to, 8, 0), (address, 0))
+
+
+def stay(address: str, port: int, own: int) -> None:
+    """Like `keep` by UDP, but from the port `own`, and deaf to the packets of `push`."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.settimeout(3)
+        sock.bind(("", own))
+        sock.connect((address, port))
+        for _ in sys.stdin:
+            try:
+                sock.send(b"?")
+                while not (answer := sock.recv(1024)):
+                    pass
+                say(answer.decode().split()[0])
+            except OSError as error:
+                say(f"!{type(error).__name__}")
+
+
 def idle(address: str, port: int) -> None:
     """Print the server's name. Then send nothing, and print the error that ends the connection."""
     with socket.create_connection((address, port), timeout=30) as sock:
@@ -302,6 +324,11 @@ def main(words: list[str]) -> None:
             say(json.dumps(ask_from_one_port(int(port), kind, addresses)))
         case ["keep", address, port, kind]:
             keep(address, int(port), kind)
+        case ["push", port, address, to]:
+            push(int(port), address, int(to))
+            say(json.dumps(None))
+        case ["stay", address, port, own]:
+            stay(address, int(port), int(own))
         case ["dial", address, port]:
             dial(address, int(port))
         case ["idle", address, port]:

@@ -57,8 +57,8 @@ async def test_only_clients_of_a_removed_task_are_searched(
     await flow.communicate()
 
 
-async def test_the_machine_is_searched_only_for_a_sandbox_with_published_ports(
-    make_lab: MakeLab, searched: list[object]
+async def test_backends_are_searched_only_for_a_sandbox_with_published_ports(
+    make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lab = await make_lab(1)
     [backend] = (await service(lab)).replicas
@@ -67,11 +67,14 @@ async def test_the_machine_is_searched_only_for_a_sandbox_with_published_ports(
     ports = (HostPort(protocol="tcp", published=9090, target=80),)
     server = await networks.open_sandbox(replace(spec("server", "10.0.1.21"), host_ports=ports))
     await flush_stale_flows(networks)
-    for sandbox, expected in ((worker, []), (server, [None]), (backend.sandbox, [None])):
-        searched.clear()
+    searched: list[str] = []
+    monkeypatch.setattr(
+        conntrack, "delete_backend_flows", lambda _, gone, idle: searched.extend(gone) or []
+    )
+    for sandbox in (worker, server, backend.sandbox):
         await networks.close_sandbox(sandbox.id)
         await flush_stale_flows(networks)
-        assert searched == expected, sandbox.id
+    assert searched == [server.node_address, backend.sandbox.node_address]
 
 
 async def test_nothing_waits_for_a_search_and_the_next_one_serves_all(

@@ -42,7 +42,7 @@ from worker.network.ingress.host_firewall import HostFirewall
 from worker.network.ingress.nat_table import DroppedPackets, NatTable
 from worker.network.ingress.port_allocator import PortAllocator
 from worker.network.ingress.port_publisher import PortPublisher, published_port_backends
-from worker.network.ipam import Address, Ipam, node_subnet
+from worker.network.ipam import Address, Ipam, gateway, node_subnet
 from worker.network.local.spec import LocalNetwork
 from worker.network.netlink import nft, rtnl
 from worker.network.netlink.connection import NETFILTER, ROUTE, NetlinkSocket
@@ -207,9 +207,11 @@ class DataPlane:
 
     def build_ipam(self) -> Ipam:
         """Work out which addresses of `bridge_subnet` are free."""
+        return Ipam(self.bridge_subnet, self._used_addresses())
+
+    def _used_addresses(self) -> list[Address]:
         legs = (leg for record in self.records.values() for leg in record.legs)
-        used = (one.ip for one in _on_node_bridge((*legs, *self.leftovers)))
-        return Ipam(self.bridge_subnet, [*self.taken, *used])
+        return [*self.taken, *(one.ip for one in _on_node_bridge((*legs, *self.leftovers)))]
 
     def start(
         self,
@@ -237,6 +239,13 @@ class DataPlane:
             self._adopt(networks)
             self._program()
             self._entry6.disable_if_unused()
+        # The earlier daemon may have ended between the removal of a sandbox and the search.
+        self.sandboxes.forget_udp_from(self._unused_addresses())
+
+    def _unused_addresses(self) -> set[str]:
+        """Return the addresses of `bridge_subnet` that neither a sandbox nor the node has."""
+        subnet = self.bridge_subnet
+        return set(map(str, {*subnet.hosts()} - {gateway(subnet), *self._used_addresses()}))
 
     def _adopt(self, networks: Sequence[LocalNetwork]) -> None:
         kept = self._journal.unreadable_ids("networks", [network.id for network in networks])

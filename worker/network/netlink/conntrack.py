@@ -181,11 +181,15 @@ def _all(channel: NetlinkSocket, family: int = _ANY) -> list[Message]:
     return channel.dump(Message(_GET, NLM_F_REQUEST, struct.pack("!BBH", family, 0, 0)))
 
 
-@translate_parse_errors
 def _backend_of(flow: Message) -> bytes:
     """Return the address of the connection's backend, which sends the replies."""
+    return _source_of(flow, _TUPLE_REPLY)
+
+
+@translate_parse_errors
+def _source_of(flow: Message, direction: int) -> bytes:
     source = parse_attributes(
-        parse_attributes(parse_attributes(flow.body, 4)[_TUPLE_REPLY])[_TUPLE_IP]
+        parse_attributes(parse_attributes(flow.body, 4)[direction])[_TUPLE_IP]
     )
     return source.get(_IPV4_SOURCE) or source[_IPV6_SOURCE]
 
@@ -200,20 +204,39 @@ def delete_stale_udp_flows(
     """
     if not ports:
         return
+    # The kernel takes as long for a short list as for a long one, so several ports share one list.
+    flows = _udp_flows(channel, family, next(iter(ports)) if len(ports) == 1 else 0)
+    stale = [_delete_one(flow) for flow in flows if _is_astray(flow, ports)]
+    channel.send(stale, {errno.ENOENT})
+
+
+def delete_udp_flows_from(channel: NetlinkSocket, senders: Collection[str]) -> None:
+    """Forget the UDP connections that began at the addresses `senders`."""
+    if not senders or not count_flows(channel):
+        return
+    addresses = set(map(encode_address, senders))
+    # Most connections concern none of the addresses. This finds them faster than
+    # `parse_attributes`.
+    mentions = re.compile(b"|".join(map(re.escape, addresses))).search
+    for family in {AF_INET6 if ":" in sender else AF_INET for sender in senders}:
+        flows = (flow for flow in _udp_flows(channel, family) if mentions(flow.body))
+        stale = [flow for flow in flows if _source_of(flow, _TUPLE_ORIG) in addresses]
+        channel.send([_delete_one(flow) for flow in stale], {errno.ENOENT})
+
+
+def _udp_flows(channel: NetlinkSocket, family: int, port: int = 0) -> list[Message]:
+    """Return all UDP connections, or only those to `port`."""
     wanted: dict[int, Value] = {_PROTO_NUMBER: u8(UDP)}
     flags = _BY_PROTOCOL
-    # The kernel takes as long for a short list as for a long one, so several ports share one list.
-    if len(ports) == 1:
-        wanted[_PROTO_DESTINATION_PORT] = be16(*ports)
+    if port:
+        wanted[_PROTO_DESTINATION_PORT] = be16(port)
         flags |= _BY_DESTINATION_PORT
     values: dict[int, Value] = {
         _TUPLE_ORIG: {_TUPLE_PROTO: wanted},
         _FILTER: {_FILTER_ORIG_FLAGS: u32(flags), _FILTER_REPLY_FLAGS: u32(0)},
     }
     body = struct.pack("!BBH", _family(family), 0, 0) + encode_attributes(values)
-    flows = channel.dump(Message(_GET, NLM_F_REQUEST, body))
-    stale = [_delete_one(flow) for flow in flows if _is_astray(flow, ports)]
-    channel.send(stale, {errno.ENOENT})
+    return channel.dump(Message(_GET, NLM_F_REQUEST, body))
 
 
 @translate_parse_errors

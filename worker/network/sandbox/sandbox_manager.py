@@ -425,6 +425,8 @@ class SandboxManager:
             self._keep(old)
             raise
         namespace.set_table_layouts(record.table_layouts)
+        if left := {*_reached_at(old.legs)} - {*_addresses_of(record.legs)}:
+            self.forget_udp_from(left)
         self._attacher.unregister_endpoints(namespace, old.legs)
         self.isolator.isolate(namespace, record)
         self._attacher.load_vips(namespace, record.legs)
@@ -529,11 +531,23 @@ class SandboxManager:
         self._ports.release(container_id)
         self._journal.try_remove("sandboxes", container_id)
         if record is not None:
+            self.forget_udp_from(_reached_at(record.legs))
             self._release(record)
             # Removing a backend from the endpoint table also flushes its conntrack entries.
             is_backend = any(map(table.is_backend_address, _reached_at(record.legs)))
             if is_backend or record.spec.host_ports or record.sandbox.host_ports:
                 self.flush_conntrack(record.legs)
+
+    def forget_udp_from(self, addresses: Iterable[str]) -> None:
+        """Make conntrack forget the UDP connections that began at addresses without a sandbox.
+
+        A server that sends to a client begins one, if conntrack has none. It leaves the node from
+        the server's port, so the client's packets count as its replies. They keep it alive, and
+        never reach the next task.
+        """
+        published = self._tables[0].published_ports
+        has_udp_port = any(protocol == "udp" for protocol, _ in published)
+        self._flows.add(StaleConnections(senders=set(addresses), may_hold_clients=has_udp_port))
 
     def flush_conntrack(self, endpoints: Iterable[Endpoint]) -> None:
         """Make conntrack forget the connections from published ports to removed endpoints."""
@@ -578,6 +592,11 @@ def _reached_at(endpoints: Iterable[Endpoint]) -> Iterator[str]:
             yield endpoint.address.partition("/")[0]
         if endpoint.gateway6:
             yield endpoint.address6.partition("/")[0]
+
+
+def _addresses_of(endpoints: Iterable[Endpoint]) -> Iterator[str]:
+    for endpoint in endpoints:
+        yield from (cidr.partition("/")[0] for cidr in (endpoint.address, endpoint.address6))
 
 
 def _must_go_first(endpoint: Endpoint, record: SandboxRecord, *, lingers: bool) -> bool:
