@@ -28,6 +28,7 @@ from lab.namespaces import LabError
 from lab.scenario import CLIENT, PORT, SERVICE, Answers, Scenario
 from tests.support.finders.lab_volumes.user import VolumeUser
 from tests.support.lab import faults
+from tests.support.lab.udp_player import GAME, UdpPlayer
 from tests.support.lab.users import Clerk, Operator, Owner, Resident, User
 
 STORM = "storm"
@@ -71,6 +72,7 @@ class Chaos:
         self.faults = sorted(faults.FAULTS)  # those of a storm
         self.volume_acts = VOLUME_ACTS
         self.volume_commands = self.volume_records = 0
+        self._player = UdpPlayer(self.story)
         self._rng = rng
         self._say = say
         self._manager_count = 0
@@ -92,6 +94,7 @@ class Chaos:
             "cable cut for outgoing packets": lambda: self.cable_cut("out"),
             "drain": self.drain,
             "update": self.update,
+            "UDP server updated": self.udp_server_updated,
             "scale": self.scale,
             "service recreated": self.service_recreated,
             "leader killed": self.leader_killed,
@@ -115,6 +118,7 @@ class Chaos:
         self._clean = {one.name: _traces(one) for one in self.cluster.machines}
         self.story.create(self.replicas)
         self.story.create_client()
+        self._player.start()
         self.settle()
 
     def end(self) -> None:
@@ -122,6 +126,7 @@ class Chaos:
 
         Raises Broken if traces of them are left on a machine.
         """
+        self._player.stop()
         self.story.remove()
 
         def left() -> list[str]:
@@ -192,7 +197,7 @@ class Chaos:
             "--entrypoint", "sleep", "--no-healthcheck", "--stop-signal", "SIGKILL", "--detach",
             images.web_name(1), "100000",
         )  # fmt: skip
-        total = self.replicas + 1 + count
+        total = self.replicas + 2 + count  # with the client and the UDP server
         wait_until(lambda: len(self._live_containers()) == total, "the job runs", SETTLE_S)
         before = self._live_containers()
         for name in self._rng.sample(sorted(faults.HICCUPS), len(faults.HICCUPS)):
@@ -343,6 +348,11 @@ class Chaos:
         if load.answers.failed:
             raise Broken(f"the update lost requests: {load.answers.failures}")
 
+    def udp_server_updated(self) -> None:
+        for order in self._rng.sample(["stop-first", "start-first"], 2):
+            self._player.update(self._manager(), order)
+            self._player.check(self.cluster.machines)
+
     def scale(self) -> None:
         self.replicas = self._rng.choice([n for n in (2, 4, 6, 9, 12) if n != self.replicas])
         self._say(f"    to {self.replicas}")
@@ -482,6 +492,7 @@ class Chaos:
         """Wait until the cluster has recovered from the last step, and check it. Raises Broken."""
         self._converge(self.cluster.machines)
         self._agree(self.cluster.machines)
+        self._player.check(self.cluster.machines)
         self._check_logs()
         self._check_memory()
 
@@ -515,12 +526,12 @@ class Chaos:
         return (
             len(slots) == len(set(slots)) == self.replicas
             and versions == {images.web_name(self.version)}
-            and len(tasks[CLIENT]) == 1
+            and len(tasks[CLIENT]) == len(tasks[GAME]) == 1
         )
 
     def _running(self, machine: Machine) -> dict[str, list[dict[str, Any]]]:
         found = {}
-        for service in (SERVICE, CLIENT):
+        for service in (SERVICE, CLIENT, GAME):
             tasks = machine.api.get(
                 "/tasks", filters={"service": [service], "desired-state": ["running"]}
             )
