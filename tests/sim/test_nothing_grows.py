@@ -2,8 +2,6 @@
 
 import asyncio
 
-import pytest
-
 from common.errors import ShoalError
 from common.model.service import Service
 from common.model.task import Task
@@ -20,7 +18,6 @@ BATCHES = 3
 BOUNDED = {"NodeSet._log", "RankedSet._heap", "EngineExecutor._proven", "EventBus._past"}
 # Pulled images stay, because a simulated machine does not clean its disk.
 IMAGES = {"ImageCatalog._details", "StoreIndex.digests", "StoreIndex.images", "StoreIndex.tags"}
-# These do grow, as the last test shows.
 CONTAINER_IDS = {"ContainerRestorer._ended", "ContainerRestorer._removed"}
 
 
@@ -43,7 +40,7 @@ async def test_removed_services_leave_nothing_in_memory() -> None:
             await cluster.until(lambda: not cluster.view().find(Task), 10 * QUIET_S)
             await asyncio.sleep(QUIET_S)
             agents = [machine.daemon.swarm.member._agent for machine in cluster.machines]
-            skip = BOUNDED | IMAGES | CONTAINER_IDS
+            skip = BOUNDED | IMAGES
             counts.append(census(cluster.manager.leader_components, *agents, skip=skip))
         assert len(counts[0]) > 100
         grown = {
@@ -54,7 +51,6 @@ async def test_removed_services_leave_nothing_in_memory() -> None:
         assert not grown, "\n".join(map(str, sorted(grown.items())))
 
 
-@pytest.mark.xfail(strict=True, reason="the ids stay until the daemon connects to the shim again")
 async def test_the_engine_forgets_the_ids_of_removed_containers() -> None:
     async with simulated_cluster() as cluster:
         await cluster.shoal("service create --name web web:1")

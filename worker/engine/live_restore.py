@@ -57,8 +57,10 @@ class ContainerRestorer:
         self._found: dict[str, dict[str, Any]] = {}
         # Ids of containers whose end was reported after the shim was asked for its list.
         self._ended: set[str] = set()
-        # Ids of containers whose removal has begun since the shim last sent its list.
+        # Ids of containers whose removal has begun since the connection to the shim was lost.
         self._removed: set[str] = set()
+        # Only `_sync` reads those two sets. They stay empty while none runs or is due.
+        self._is_syncing = False
         self._recovering = False
         self.failures = PersistentFailures()
         # Limits simultaneous starts, because hundreds of containers may start after a power cut.
@@ -68,11 +70,13 @@ class ContainerRestorer:
 
     def on_exit(self, container_id: str) -> None:
         """Record that a container has ended. The shim may still list it as running."""
-        self._ended.add(container_id)
+        if self._is_syncing:
+            self._ended.add(container_id)
 
     def on_remove(self, container_id: str) -> None:
         """Record that a container is being removed. The shim may still list it."""
-        self._removed.add(container_id)
+        if self._is_syncing or self._recovering or not self._shim.connected:
+            self._removed.add(container_id)
 
     def on_container_listed(self, event: dict[str, Any]) -> None:
         """Store one entry of the list of containers that the shim sends."""
@@ -168,7 +172,16 @@ class ContainerRestorer:
             self._lifecycle.schedule_restart(container)
 
     async def _sync(self) -> None:
-        self._found, self._ended = {}, set()
+        self._found, self._is_syncing = {}, True
+        try:
+            await self._match_list()
+        finally:
+            self._is_syncing = False
+            self._ended.clear()
+        if self._shim.connected:  # otherwise, the next shim may list them
+            self._removed.clear()
+
+    async def _match_list(self) -> None:
         pids = {container.id: container.pid for container in self._containers}
         await self._shim.request("list")
         found = self._found
@@ -182,7 +195,6 @@ class ContainerRestorer:
                 known[container_id] = self._containers.add_restored(record, ContainerState())
             else:
                 await self._forget(container_id, found[container_id])
-        self._removed.clear()
         for container in known.values():
             async with container.lock:
                 if container.removed:  # the container was removed meanwhile
