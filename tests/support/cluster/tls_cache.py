@@ -7,6 +7,7 @@ result, but only once for the same input.
 import asyncio
 import collections
 import contextlib
+import datetime as dt
 import errno
 import functools
 import os
@@ -25,9 +26,12 @@ Session = tuple[ssl.SSLObject, ssl.SSLObject]  # the client's end, and the serve
 
 _SETTINGS = ("check_hostname", "verify_mode", "verify_flags")
 
+_NOT_YET_VALID, _EXPIRED = 9, 10  # OpenSSL's codes
+
 _cached = functools.lru_cache(maxsize=512)
 _verify = _cached(tls._handshake)
 _validity_period = _cached(der.validity_period)
+_seconds = _cached(ssl.cert_time_to_seconds)
 _calls_by_loop = weakref.WeakKeyDictionary[object, collections.Counter[object]]()
 
 
@@ -46,7 +50,7 @@ class _EmptyContext(ssl.SSLContext):
     def shared(self) -> ssl.SSLContext:
         original = _shared_context(self.recipe)
         settings = ((name, getattr(self, name)) for name in _SETTINGS)
-        changed = tuple((key, value) for key, value in settings if value != getattr(original, key))
+        changed = tuple((key, value) for key, value in settings if value != original.settings[key])
         return _shared_context(self.recipe._replace(changed_settings=changed))
 
     def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
@@ -65,8 +69,30 @@ def install(patch: pytest.MonkeyPatch) -> None:
         replace_everywhere(patch, function, functools.partial(replay, function))
     for create in (tls.client_context, tls.server_context, tls.unverified_context):
         replace_everywhere(patch, create, functools.partial(_create_context, create))
-    patch.setattr(tls, "_handshake", _verify)
+    patch.setattr(tls, "_handshake", _verify_now)
     patch.setattr(der, "validity_period", _validity_period)
+
+
+def _verify_now(credentials: tls.Credentials, *, timeless: bool, mutual: bool = False) -> Any:
+    certificate = _verify(credentials, timeless=True, mutual=mutual)
+    if not timeless:
+        _check_dates(certificate)
+    return certificate
+
+
+def _check_dates(certificate: Any) -> None:
+    """Raise what OpenSSL would raise if it could ask the simulated clock."""
+    now = tls.dt.datetime.now(dt.UTC).timestamp()
+    if now < _seconds(certificate["notBefore"]):
+        code, text = _NOT_YET_VALID, "certificate is not yet valid"
+    elif now > _seconds(certificate["notAfter"]):
+        code, text = _EXPIRED, "certificate has expired"
+    else:
+        return
+    error = ssl.SSLCertVerificationError(1, f"certificate verify failed: {text}")
+    error.verify_code, error.verify_message = code, text
+    error.library, error.reason = "SSL", "CERTIFICATE_VERIFY_FAILED"
+    raise error
 
 
 @_cached
@@ -79,17 +105,18 @@ def _create_context(create: Callable[..., ssl.SSLContext], *arguments: object) -
     original = _shared_context(recipe)
     context = _EmptyContext(original.protocol)
     context.recipe = recipe
-    for name in _SETTINGS:
-        setattr(context, name, getattr(original, name))
+    for name, value in original.settings.items():
+        setattr(context, name, value)
     return context
 
 
 @_cached
 def _shared_context(recipe: _Recipe) -> ssl.SSLContext:
     context = recipe.create(*recipe.arguments)
-    context.verify_flags |= tls.NO_CHECK_TIME  # OpenSSL would ask the real clock
     for name, value in recipe.changed_settings:
         setattr(context, name, value)
+    context.settings = {name: getattr(context, name) for name in _SETTINGS}  # the product's
+    context.verify_flags |= tls.NO_CHECK_TIME  # OpenSSL would ask the real clock
     return context
 
 
@@ -97,6 +124,8 @@ def open_session(client: ssl.SSLContext, server: ssl.SSLContext, hostname: str |
     """Return the ends of a finished handshake. Raises OSError if one of them refuses the other."""
     if isinstance(client, _EmptyContext) and isinstance(server, _EmptyContext):
         shared_end, server_end = _shared_session(client.shared, server.shared, hostname)
+        if client.verify_mode != ssl.CERT_NONE and not client.verify_flags & tls.NO_CHECK_TIME:
+            _check_dates(shared_end.getpeercert())
     else:
         shared_end, server_end = _shake_hands(client, server, hostname)
     # The class of the client's end checks whether the server's certificate is revoked by now.

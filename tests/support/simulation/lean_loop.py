@@ -6,6 +6,7 @@ counts. Callbacks run in the same order as on asyncio's loop, also timers that a
 
 import asyncio
 import heapq
+import math
 from asyncio import base_events
 from collections.abc import Callable
 from contextvars import Context, copy_context
@@ -80,7 +81,9 @@ class LeanLoop(asyncio.SelectorEventLoop):
             timeout = min(max(0, timers[0] - self.time()), base_events.MAXIMUM_SELECT_TIMEOUT)
         if events := self._selector.select(timeout):
             self._process_events(events)
-        end = self.time() + self._clock_resolution
+        # After 194 days, the resolution is too small to change the sum.
+        now = self.time()
+        end = max(now + self._clock_resolution, math.nextafter(now, math.inf))
         while timers and timers[0] < end:
             handle = heapq.heappop(timers).timer
             handle._scheduled = False
