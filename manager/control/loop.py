@@ -25,6 +25,9 @@ RECHECK_S = 10.0
 SET_BACK = dt.timedelta(seconds=5)
 # Seconds to wait after a pass that wrote nothing, if the loop asks for another pass.
 PAUSE_S = 0.001
+# After a step of at least this many seconds, all loops rest for this time. Heartbeats and commits
+# take several turns of the event loop, so they would wait for several slow steps in a row.
+SLOW_STEP_S = 0.25
 
 # A function that chooses nodes for new tasks, before a loop writes the tasks to the store. See
 # `Scheduler.place_new_tasks`.
@@ -79,7 +82,14 @@ class LoopTurnLock:
     async def wait_for_turn(self) -> None:
         """Wait until the caller may calculate. The caller's turn ends at its next `await`."""
         await self._lock.acquire()
-        asyncio.get_running_loop().call_soon(self._lock.release)
+        loop = asyncio.get_running_loop()
+        loop.call_soon(self._end_turn, loop, loop.time())
+
+    def _end_turn(self, loop: asyncio.AbstractEventLoop, began: float) -> None:
+        if loop.time() - began < SLOW_STEP_S:
+            self._lock.release()
+        else:
+            loop.call_later(SLOW_STEP_S, self._lock.release)
 
 
 async def run(loop: Loop, store: Store, clock: Clock, turns: LoopTurnLock | None = None) -> None:

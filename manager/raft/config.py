@@ -15,6 +15,10 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     heartbeat_ms: int = 100
     election_min_ms: int = 500
     election_max_ms: int = 1000
+    # After a stall, election time-outs grow at most by this factor (see patience.py). They return
+    # to normal when no leader has been slow for `calm_ms`.
+    election_stretch_max: int = 8
+    calm_ms: int = 240_000
     # A leader hands over if one write to its disk takes this much longer than on a majority.
     disk_stall_ms: int = 5_000
     # Maximum size of the entries in one append message. A larger entry is sent alone.
@@ -90,6 +94,14 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def election_max_ticks(self) -> int:
         return max(self.election_max_ms // self.tick_ms, self.election_min_ticks + 1)
+
+    @property
+    def patience_max_ticks(self) -> int:
+        return (self.election_stretch_max - 1) * self.election_min_ticks
+
+    @property
+    def calm_ticks(self) -> int:
+        return self.calm_ms // self.tick_ms
 
     @property
     def lease_ticks(self) -> int:

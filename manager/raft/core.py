@@ -60,6 +60,7 @@ from manager.raft.message import (
     decode_configuration,
     encode_configuration,
 )
+from manager.raft.patience import Patience
 from manager.raft.pending_work import DiskWrite, PendingWork, Role
 from manager.raft.quorum import VoteResult
 from manager.raft.snapshot_receiver import SnapshotReceiver
@@ -106,6 +107,8 @@ class Raft:
         # sooner.
         self._elapsed = 0
         self._timeout = 0
+        self._patience = Patience()
+        self._led_since_tick = False  # whether this member has led at any time since the last tick
         self._votes: dict[str, bool] = {}
         self._incoming = SnapshotReceiver(config.snapshot_bytes_max, config.receive_bytes_max)
         # A complete snapshot from the leader that is being written to disk.
@@ -122,20 +125,28 @@ class Raft:
 
     # Input
 
-    def tick(self) -> None:
-        """Advance the time by one tick (`tick_ms` milliseconds)."""
+    def tick(self, missed: int = 0) -> None:
+        """Advance the time by one tick (`tick_ms` milliseconds).
+
+        `missed`: ticks for which this member has stalled since the last call. They count for no
+        time-out, because messages may have waited meanwhile.
+        """
         self._now += 1
+        self._patience.tick(self.config)
+        if self._led_since_tick:  # a message that has waited may have ended the term already
+            self._patience.on_stall(missed, self.config)
+        self._led_since_tick = self.leadership is not None
         if self.leadership:
-            if not self.leadership.tick(self._now):
+            if not self.leadership.tick(self._now, missed):
                 self._become_follower(self.term, "")
             else:
                 self._check_disk(self.leadership)
             return
         self._elapsed += 1
         alone = self.log.configuration.voters == (self.id,)
-        if self._may_lead and (alone or self._elapsed >= self._timeout):
+        if self._may_lead and (alone or self._overdue >= self._timeout):
             self._campaign(pre=True)
-        elif self._elapsed >= self.config.election_max_ticks:
+        elif self._overdue >= self.config.election_max_ticks:
             self.leader_id = ""
 
     def step(self, message: AnyMessage) -> None:
@@ -414,7 +425,12 @@ class Raft:
     def _has_leader(self) -> bool:
         if self.leadership:
             return True
-        return bool(self.leader_id) and self._elapsed < self.config.lease_ticks
+        return bool(self.leader_id) and self._overdue < self.config.lease_ticks
+
+    @property
+    def _overdue(self) -> int:
+        """Return the ticks that count for the election time-out. Only a leader gets patience."""
+        return self._elapsed - self._patience.ticks if self.leader_id else self._elapsed
 
     @property
     def _may_lead(self) -> bool:
@@ -499,6 +515,7 @@ class Raft:
     def _become_leader(self) -> None:
         self.role = Role.LEADER
         self.leader_id = self.id
+        self._led_since_tick = True
         self.leadership = LeaderState(
             member_id=self.id,
             term=self.term,
@@ -568,6 +585,7 @@ class Raft:
                 self._on_append(message)
             case Heartbeat():
                 self._hear_leader(message)
+                self._patience.on_stall(message.stalled_ms // self.config.tick_ms, self.config)
                 # A log that has lost confirmed entries may end with some that the leader replaced.
                 if message.commit <= self.log.last_index:
                     self.log.commit_to(message.commit)

@@ -103,8 +103,8 @@ class LeaderState:
 
     # Time
 
-    def tick(self, now: int) -> bool:
-        """Send due messages, and check time-outs.
+    def tick(self, now: int, missed: int = 0) -> bool:
+        """Send due messages, and check time-outs. After `missed` ticks, heartbeats are due.
 
         Return False if no majority of the voters is active (see `is_follower_active`).
         """
@@ -113,8 +113,8 @@ class LeaderState:
             return False
         if self.transfer and now >= self.transfer.deadline:
             self.transfer = None
-        if now % self._config.heartbeat_ticks == 0:
-            self._send_heartbeats()
+        if missed or now % self._config.heartbeat_ticks == 0:
+            self._send_heartbeats(missed * self._config.tick_ms)
             self._hand_over()
         for progress in self.progress.values():
             if progress.match >= self._log.commit:
@@ -151,10 +151,10 @@ class LeaderState:
     def _voters(self) -> tuple[str, ...]:
         return self._log.configuration.voters
 
-    def _send_heartbeats(self) -> None:
+    def _send_heartbeats(self, stalled_ms: int = 0) -> None:
         for target, progress in self.progress.items():
             commit = min(progress.match, self._log.commit)
-            self._send(Heartbeat(self._id, target, self._term, commit, self._round))
+            self._send(Heartbeat(self._id, target, self._term, commit, self._round, stalled_ms))
 
     # Replies
 

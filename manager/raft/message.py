@@ -152,11 +152,12 @@ class Heartbeat(Message, frozen=True, tag="h"):
     """A sign of life from the leader.
 
     The replies contain the same `round`. If a majority replies, the leader knows that it still
-    leads.
+    leads. `stalled_ms`: how long the leader has stalled just before (see `patience.py`).
     """
 
     commit: int
     round: int
+    stalled_ms: int = 0
 
 
 class HeartbeatReply(Message, frozen=True, tag="H"):
@@ -255,7 +256,7 @@ def _check(message: AnyMessage) -> None:
         case AppendReply():
             _natural("index", message.index, message.hint_index, message.hint_term)
         case Heartbeat():
-            _natural("commit", message.commit, message.round)
+            _natural("commit", message.commit, message.round, message.stalled_ms)
         case HeartbeatReply():
             _natural("round", message.round)
         case SnapshotChunk(meta=meta):

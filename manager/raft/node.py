@@ -391,12 +391,13 @@ class RaftNode:
         due = loop.time() + period
         while True:
             await asyncio.sleep(due - loop.time())
+            missed = max(int((loop.time() - due) / period), 0)
             due += period
             if due < loop.time():
                 # After a pause of the event loop, count only one tick, so that waiting messages are
                 # handled before a time-out.
                 due = loop.time() + period
-            self._raft.tick()
+            self._raft.tick(missed)
             self._wake.set()
 
     async def _write(self) -> None:

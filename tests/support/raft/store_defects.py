@@ -38,9 +38,10 @@ def snapshot_leaves_the_log(patch: Patch) -> None:
 def heartbeat_commits_missing_entries(patch: Patch) -> None:
     """A follower gets the leader's commit index, even if its own log is shorter."""
 
-    def wrong(self: LeaderState) -> None:
+    def wrong(self: LeaderState, stalled_ms: int = 0) -> None:
         for target in self.progress:
-            self._send(Heartbeat(self._id, target, self._term, self._log.commit, self._round))
+            commit = self._log.commit
+            self._send(Heartbeat(self._id, target, self._term, commit, self._round, stalled_ms))
 
     patch.setattr(LeaderState, "_send_heartbeats", wrong)
 
