@@ -129,6 +129,8 @@ class NodeCheckResults(Model, frozen=True, kw_only=True):
     # This is True from the node's join until an overlay probe to one of the earlier nodes succeeds.
     is_unreached: bool = False
     connects_from: str = ""  # while paths are lost: the source address of its session
+    # Ids of the nodes that the overlay reaches, but not the tunnel of an encrypted network
+    closed_tunnels: tuple[str, ...] = ()
 
 
 # `NodeStatus.message` of a node that has left for good. Stored and compared: never reword it.

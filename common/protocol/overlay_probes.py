@@ -29,3 +29,5 @@ class PathReport(msgspec.Struct, frozen=True, kw_only=True, tag="path-report"):
     heard: tuple[int, ...] = ()  # those of `lost` whose own probes have arrived lately
     refused: tuple[str, ...] = ()  # sources of overlay packets that the node has dropped lately
     conntrack_full: int = 0  # the size of the conntrack table if it is full or nearly so, else 0
+    # Peers that answer through the overlay, but not through the tunnel of encrypted networks
+    closed_tunnels: tuple[int, ...] = ()

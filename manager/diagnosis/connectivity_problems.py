@@ -10,6 +10,7 @@ from common.model.cluster import Cluster
 from common.model.node import SHARED_MTU_MIN, Node, NodeState, UnreachablePeer
 from common.model.remedy import Words, command, shell_command, upgrade_remedy
 from common.model.service import Service
+from common.model.task import Task
 from common.protocol.overlay_probes import PathReport
 from common.protocol.problem import Problem
 from common.release_versions import is_compatible, parse_release
@@ -57,6 +58,7 @@ def connectivity_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         (n for n in snapshot.nodes if n.status.state is NodeState.READY), key=hostname_or_id
     )
     yield from _lost(snapshot.view, _pairs(ready))
+    yield from _closed_tunnels(snapshot.view, ready)
     yield from _lossy(ready)
     yield from _conntrack(ready)
     yield from _clocks(ready)
@@ -67,6 +69,23 @@ def lost_paths_of(view: View, node: Node) -> list[Problem]:
     """Return why `node` and other nodes do not reach each other."""
     ready = [one for one in view.find(Node) if one.status.state is NodeState.READY]
     return list(_lost(view, [pair for pair in _pairs(ready) if node.id in _ends([pair])]))
+
+
+def path_warnings(view: View, services: Iterable[Service]) -> list[str]:
+    """Return what is known to be lost between nodes, if one of them has a task of `services`."""
+    ready = [one for one in view.find(Node) if one.status.state is NodeState.READY]
+    problems = [*_lost(view, _pairs(ready)), *_closed_tunnels(view, ready)]
+    if not problems:
+        return []
+    users = (one for one in services if affects_service_network("cluster", NETWORK, one))
+    tasks = (task for service in users for task in view.find(Task, service_id=service.id))
+    # The tasks of a failed deployment may have been stopped already.
+    nodes = {task.node_id for task in tasks}
+    return [
+        "; ".join([problem.text, *problem.reasons, "see: shoal why"])
+        for problem in problems
+        if nodes.intersection(problem.nodes)
+    ]
 
 
 def problems_from_probes(
@@ -94,7 +113,7 @@ def problems_from_probes(
 
 
 def _lost(view: View, pairs: Sequence[_NodePair]) -> Iterator[Problem]:
-    port = next((cluster.data_path_port for cluster in view.find(Cluster)), 0)
+    port = _data_path_port(view)
     by_fault: dict[str, list[_NodePair]] = {}
     for pair in pairs:
         fault = pair.address_fault(port)
@@ -107,6 +126,36 @@ def _lost(view: View, pairs: Sequence[_NodePair]) -> Iterator[Problem]:
         yield _refused(refused, port)
     if narrow := [pair for pair in pairs if pair.path.largest]:
         yield _mtu_too_small(narrow, port)
+
+
+def _data_path_port(view: View) -> int:
+    return next((cluster.data_path_port for cluster in view.find(Cluster)), 0)
+
+
+def _closed_tunnels(view: View, nodes: Sequence[Node]) -> Iterator[Problem]:
+    places = {node.id: _place(node) for node in nodes}
+    if pairs := {
+        " and ".join(sorted((places[node.id], places[id]))): (node.id, id)
+        for node in nodes
+        for id in (node.checks.closed_tunnels if node.checks else ())
+        if id in places
+    }:
+        port = _data_path_port(view) + 1
+        yield _problem(
+            "error",
+            NETWORK,
+            (id for ends in pairs.values() for id in ends),
+            f"routes and encrypted networks fail between some nodes: {port}/udp is blocked",
+            [f"no encrypted packet passes between {pair}" for pair in sorted(pairs)],
+            _open_port(port),
+        )
+
+
+def _open_port(port: int) -> Words:
+    return (
+        f"open {port}/udp between these addresses, in both directions: at your provider, "
+        "and on the machines (run there: " + command("check") + ")"
+    )
 
 
 def affects_service_network(kind: str, name: str, service: Service) -> bool:
@@ -155,10 +204,8 @@ def _blocked_port(pairs: Sequence[_NodePair], port: int) -> Problem:
         _ends(pairs),
         f"overlay networks and published ports fail between some nodes: {port}/udp is blocked",
         [f"no packet passes {pair}" for pair in pairs] + _avoided(pairs),
-        f"open {port}/udp between these addresses, in both directions: at your provider, "
-        "and on the machines (run there: "
-        + command("check")
-        + "). On VMware with a vmxnet3 interface, also run: "
+        _open_port(port)
+        + ". On VMware with a vmxnet3 interface, also run: "
         + shell_command("ethtool", "-K", "INTERFACE", "tx-checksum-ip-generic", "off"),
     )
 

@@ -85,6 +85,9 @@ GATES: dict[str, Gate] = {
         "overlay checks of new nodes",
         fields={"Node": ("checks.is_unreached", "checks.connects_from")},
     ),
+    "tunnel_check": Gate(
+        "0.9.0", "checks of encrypted networks", fields={"Node": ("checks.closed_tunnels",)}
+    ),
     "join_withdrawal": Gate("0.8.0", "withdrawn joins", fields={"Node": ("join_digest",)}),
     "proven_revisions": Gate(
         "0.9.0",

@@ -322,6 +322,10 @@ class EndpointTable:
                     found[endpoint.address6] = remote
         return found if among is None else {at: found[at] for at in among if at in found}
 
+    def nodes_with_active_tasks(self, network_id: str) -> set[str]:
+        """Return the ids of the nodes that have an active endpoint on a network."""
+        return {one.node_id for one in self._endpoints.get(network_id, {}).values() if one.active}
+
     def mac_for_ip(self, network_id: str, address: str) -> str:
         """Return the MAC address of the endpoint that has `address`; "" if there is none."""
         for item in self.find_by_address(network_id, address):

@@ -73,6 +73,8 @@ class _Session:
     misses: dict[str, _MissedProbes] = field(default_factory=dict)
     # Node id -> for each of the last checks, whether it lost some packets
     losses: dict[str, tuple[bool, ...]] = field(default_factory=dict)
+    # Node id -> the checks in a row in which it answered through the overlay, but not in the tunnel
+    tunnel_misses: dict[str, int] = field(default_factory=dict)
     answer: asyncio.Future[PathReport] | None = None
     number: int = 0
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)  # one request at a time
@@ -80,6 +82,11 @@ class _Session:
     @property
     def can_probe(self) -> bool:
         return self.last is not None and self.last.probes
+
+    @property
+    def has_suspects(self) -> bool:
+        counts = (*(miss.count for miss in self.misses.values()), *self.tunnel_misses.values())
+        return any(count < MISSES for count in counts)
 
 
 class ConnectivityChecks:
@@ -110,7 +117,7 @@ class ConnectivityChecks:
                 is_unreached = node is not None and node.is_unreached
                 if count < QUICK_CHECKS and (is_unreached or not session.can_probe):
                     wait_s = QUICK_S * count
-                elif is_unreached or any(miss.count < MISSES for miss in session.misses.values()):
+                elif is_unreached or session.has_suspects:
                     wait_s *= SUSPECT_SHARE
                 await asyncio.sleep(wait_s * self._rng.uniform(0.8, 1.2))
         finally:
@@ -174,7 +181,9 @@ class ConnectivityChecks:
         was_lost = [path.node_id for path in known.lost]
         witnesses = self._witnesses() if known.is_unreached else []
         drawn = self._rng.sample(witnesses, min(NEW_PEERS, len(witnesses)))
-        peers = self._peers(node_id, [*was_lost, *session.misses, *session.losses, *drawn])
+        tunnels = *known.closed_tunnels, *session.tunnel_misses
+        again = [*was_lost, *session.misses, *session.losses, *tunnels, *drawn]
+        peers = self._peers(node_id, again)
         if known.is_unreached:  # two new nodes may reach only each other
             peers = {index: peer for index, peer in peers.items() if peer[0] in witnesses}
         asked = self._clock.now().timestamp()
@@ -206,6 +215,7 @@ class ConnectivityChecks:
         dropped = {id: report.dropped.get(index, 0) for index, (id, _) in peers.items()}
         session.losses = _add_losses(session.losses, dropped)
         lossy = (id for id, n in session.losses.items() if sum(n) >= MISSES or id in known.lossy)
+        silent = [id for index, (id, _) in peers.items() if index in report.closed_tunnels]
         names_source = lost and cluster_supports(self._store.view(), "overlay_check")
         found = NodeCheckResults(
             mtu=report.mtu or known.mtu,
@@ -215,11 +225,24 @@ class ConnectivityChecks:
             conntrack_full=report.conntrack_full,
             is_unreached=is_unreached,
             connects_from=session.source if names_source else "",
+            closed_tunnels=self._closed_tunnels(session, known.closed_tunnels, tried, silent),
         )
         if found.mtu:
             self._mtu = min(self._mtu or found.mtu, found.mtu)
         if found != known:
             await self._store.update(partial(_store, node_id=node_id, checks=found))
+
+    def _closed_tunnels(
+        self, session: _Session, known: Sequence[str], tried: set[str], silent: Sequence[str]
+    ) -> tuple[str, ...]:
+        """Count the misses of a check, and return `NodeCheckResults.closed_tunnels`."""
+        before = session.tunnel_misses
+        session.tunnel_misses = {id: before.get(id, 0) + 1 for id in silent[:LOST_MAX]}
+        if not cluster_supports(self._store.view(), "tunnel_check"):
+            return ()
+        kept = (id for id in known if id in silent or (id not in tried and self._may_be_up(id)))
+        found = (id for id, count in session.tunnel_misses.items() if count >= MISSES)
+        return tuple(sorted([*dict.fromkeys((*kept, *found))][:LOST_MAX]))
 
     def _witnesses(self) -> list[str]:
         """Return the nodes with which a new node can prove itself, now or in a moment."""

@@ -244,6 +244,8 @@ class StackRoutes:
         return await stream_json_objects(request, while_leading(manager, reports()), JSON_LINES)
 
     async def _with_warnings(self, found: "DeploymentInfo") -> object:
+        from manager.diagnosis.connectivity_problems import path_warnings  # only managers need it
+
         deployments = leading_manager(self._daemon).api.deployments
         # Some images are only known once their tasks have containers.
         names = [one.name for one in found.services if found.state != RUNNING]
@@ -253,6 +255,9 @@ class StackRoutes:
             changed = [service.name for service in found.services if service.is_changed]
             warnings += deployments.ignored_check_warnings(changed)
             warnings += deployments.closed_port_warnings(changed)
+            view = leading_manager(self._daemon).store.view()
+            services = (one for name in names for one in view.find(Service, name=name))
+            warnings += path_warnings(view, services)
         return to_builtins(found) | {"Warnings": warnings}
 
     async def start_deployment(self, request: web.Request) -> web.StreamResponse:

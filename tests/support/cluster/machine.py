@@ -55,6 +55,7 @@ class Machine:
         self.is_on = False
         self.is_cut_off = False
         self.overlay_segment = ""  # probes pass only between machines with the same value
+        self.is_tunnel_closed = False  # as if it had encrypted networks, and dropped their port
         self.shim = Shim(self)
         self.networks = KernelNetworks()
         self.daemon_processes: list[DaemonProcess] = []

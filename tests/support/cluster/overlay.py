@@ -69,9 +69,20 @@ class SimulatedNetworks(NetworkController):
             if machine.overlay_segment == self._host.overlay_segment
         }
         lost = {index: 0 for index in check.peers if index not in answering}
+        closed = {
+            machine.networks.node_index
+            for machine in self._host.cluster.machines
+            if machine.is_tunnel_closed or self._host.is_tunnel_closed
+        }
         now = self._clock.now().timestamp()
         return PathReport(
-            number=check.number, began=now, ended=now, mtu=_MTU, probes=True, lost=lost
+            number=check.number,
+            began=now,
+            ended=now,
+            mtu=_MTU,
+            probes=True,
+            lost=lost,
+            closed_tunnels=tuple(at for at in check.peers if at in closed & answering),
         )
 
     async def open_sandbox(self, spec: SandboxSpec, early: object = None) -> Sandbox:

@@ -316,7 +316,9 @@ class NetworkController:
         except (OSError, ShoalError) as error:
             log.info("cannot check the paths to other nodes: %s", error)
             return PathReport(number=check.number, began=began, ended=began)
-        lost = await self._paths.find_unreachable(check)
+        async with asyncio.TaskGroup() as group:
+            tunnels = group.create_task(self._paths.find_closed_tunnels(check))
+            lost = await self._paths.find_unreachable(check)
         dropped = await self._paths.measure_packet_loss(
             [at for at in check.peers if at not in lost]
         )
@@ -325,6 +327,7 @@ class NetworkController:
             report,
             lost=lost,
             dropped=dropped,
+            closed_tunnels=tuple(sorted(tunnels.result() - lost.keys())),
             heard=self._paths.recently_seen_peers(lost),
             ended=ended,
         )

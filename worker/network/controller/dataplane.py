@@ -616,6 +616,19 @@ class DataPlane:
         for family in (self._nat, self._nat6):
             family.set_listen_addresses(ports)
 
+    def tunnel_partners(self) -> set[int]:
+        """Return the indexes of the other nodes that share an encrypted network with this one.
+
+        Only these are sure to answer in the tunnel: see `_program_peers`.
+        """
+        overlays = self._networks.overlays
+        encrypted = (id for id, overlay in overlays.items() if overlay.record.encrypted)
+        ids = {node for id in encrypted for node in self._table.nodes_with_active_tasks(id)}
+        if not ids:
+            return set()
+        indexes = {peer.index for peer in self._table.peers() if peer.node_id in ids}
+        return indexes & self._networks.tunnel_peers(self._table).keys()
+
     def _program_peers(self) -> None:
         if self._mesh is None:
             return

@@ -28,6 +28,7 @@ from common.errors import Unavailable
 from common.protocol.endpoint_table import Peer
 from worker.network import netns
 from worker.network.drift import Drift, KernelFact, diff_state
+from worker.network.echo_socket import EchoSocket
 from worker.network.ipam import TUNNELS, wireguard_address
 from worker.network.netlink import rtnl, wireguard
 from worker.network.netlink.connection import (
@@ -166,6 +167,13 @@ class WireGuardTunnel:
         if self._device is not None:
             self._device.set_peers(ends)
 
+    def open_echo_socket(self) -> EchoSocket | None:
+        """Return a socket whose pings go through the tunnel, if there is one. Raises OSError."""
+        if self._device is None:
+            return None
+        with self._helper.enter(self._device.netns_fd):
+            return EchoSocket()
+
     def reread_peers(self) -> None:
         """Read the kernel's state again, so that `set_peers` then corrects all differences."""
         if self._device is not None:
@@ -211,6 +219,10 @@ class WireGuardDevice:
             int, TunnelPeer
         ] = {}  # the other nodes by index, as last sent to the kernel
         self._keys = set(peers)  # public keys of all nodes that the kernel may know
+
+    @property
+    def netns_fd(self) -> int:
+        return self._descriptor
 
     @classmethod
     def open(cls, helper: NetnsThread, home: NetlinkSocket, path: Path) -> "WireGuardDevice":

@@ -189,3 +189,31 @@ async def test_an_impossible_report_is_not_stored(world, said):
 def test_only_a_certain_difference_of_clocks_counts(began, ended, answered, known, offset):
     report = PathReport(number=1, began=began, ended=ended)
     assert clock_offset(100, report, answered, known) == offset
+
+
+async def test_a_tunnel_is_closed_only_after_several_checks_in_a_row(world):
+    await world.add(2)
+    await asyncio.sleep(30)
+    for misses in range(1, connectivity_checks.MISSES + 1):
+        world.asked.clear()
+        world.says = {1: {"closed_tunnels": (2,)}}
+        while sum(index == 1 for index, _ in world.asked) < misses:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(0.1)
+        is_closed = misses == connectivity_checks.MISSES
+        assert world.stored(1).closed_tunnels == (("n2",) if is_closed else ())
+        world.says = {}
+        await asyncio.sleep(13)
+        assert world.stored(1).closed_tunnels == ()
+    assert world.lost() == set()
+
+
+async def test_closed_tunnels_to_many_nodes_cause_bounded_work_and_no_repeated_writes(world):
+    await world.add(20)
+    world.says = {7: {"closed_tunnels": tuple(range(1, 21))}}
+    await asyncio.sleep(90)
+    before = world.store.view().find(Node)
+    assert len(world.stored(7).closed_tunnels) == connectivity_checks.LOST_MAX
+    await asyncio.sleep(100)
+    assert world.store.view().find(Node) == before
+    assert max(len(check.peers) for _, check in world.asked) <= 5
