@@ -1,7 +1,7 @@
 """Finds problems for Shoal in the facts about a machine, and their remedies. Does no I/O."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from ipaddress import ip_address, ip_network
 from typing import Literal, NamedTuple
 
@@ -71,7 +71,8 @@ def _nothing_closed(facts: HostFacts) -> str:
     firewall = facts.firewall
     text = "nothing in the way" + ("" if firewall.complete else "; only root can see all rules")
     if firewall.ufw is None and firewall.firewalld is None:
-        text += f"; on a public address, open {_wanted(facts)} only for the other nodes"
+        ports = ", ".join(map(_name, (*_wanted_ports(facts), *_tunnel_ports(facts))))
+        text += f"; on a public address, open {ports} only for the other nodes"
     return text
 
 
@@ -155,17 +156,11 @@ def _kernel_argument(facts: HostFacts, argument: str) -> tuple[str, ...]:
 
 def _firewall(facts: HostFacts) -> Iterator[Problem]:
     firewall, ports = facts.firewall, _wanted_ports(facts)
+    every = (*ports, *_tunnel_ports(facts))
     if firewall.firewalld is not None:
-        yield from _closed(
-            firewall.firewalld,
-            "firewalld",
-            [
-                (port, firewalld_allow_command(port))
-                for port in ports
-                if f'port="{port.number}" protocol="{port.protocol}"' not in firewall.firewalld
-            ],
-            _RELOAD,
-        )
+        closed = [port for port in every if _firewalld_closes(firewall.firewalld, port)]
+        commands = (*map(firewalld_allow_command, closed), _RELOAD)
+        yield from _closed("firewalld", closed, ports, commands, is_seen=bool(firewall.firewalld))
         exposed = [port for port in ports if _firewalld_exposes(firewall.firewalld, port)]
         yield from _exposed(
             "firewalld",
@@ -177,12 +172,9 @@ def _firewall(facts: HostFacts) -> Iterator[Problem]:
             ),
         )
     if firewall.ufw is not None:
-        yield from _closed(
-            firewall.ufw,
-            "ufw",
-            [(port, ufw_allow_command(port)) for port in ports if _ufw_closes(firewall.ufw, port)],
-            "",
-        )
+        closed = [port for port in every if _ufw_closes(firewall.ufw, port)]
+        commands = tuple(map(ufw_allow_command, closed))
+        yield from _closed("ufw", closed, ports, commands, is_seen=bool(firewall.ufw))
         found = {port: rule for port in ports if (rule := _ufw_rule_for_all(firewall.ufw, port))}
         # A list or a range may also open the port of sshd.
         single = [rule for rule in found.values() if not re.search("[,:]", rule)]
@@ -200,11 +192,10 @@ def _firewall(facts: HostFacts) -> Iterator[Problem]:
             )
             yield "warning", text, tuple(map(ufw_allow_command, exposed))
     for chain in firewall_chains.parse(firewall.listing):
-        if closed := [port for port in ports if chain.blocks_port(port)]:
-            names = " and ".join(map(_name, closed))
-            text = f"{chain} keeps {names} closed: {KEEPS_OUT}; {_EACH_NODE}"
-            commands = tuple(line for port in closed for line in chain.allow_commands(port, "NODE"))
-            yield "error", text if chain.file else f"{text}; {AT_BOOT}", commands
+        closed = [port for port in every if chain.blocks_port(port)]
+        commands = tuple(line for port in closed for line in chain.allow_commands(port, "NODE"))
+        for level, text, _ in _closed(str(chain), closed, ports, commands, is_seen=True):
+            yield level, text if chain.file else f"{text}; {AT_BOOT}", commands
     yield from _dropping(firewall)
     if not facts.has_iptables:
         text = "iptables is missing: this machine will forward packets between all of its networks"
@@ -239,6 +230,10 @@ def ufw_allows_port(rules: str, port: UsedPort, source: str, interface: str) -> 
         if is_there and ip_address(source) in ip_network(sources, strict=False):
             return True
     return _ufw_default_admits(rules, port, f"in|in_{re.escape(interface)}", source)
+
+
+def _firewalld_closes(zones: str, port: UsedPort) -> bool:
+    return f'port="{port.number}" protocol="{port.protocol}"' not in zones
 
 
 def _ufw_closes(rules: str, port: UsedPort) -> bool:
@@ -295,26 +290,31 @@ def _exposed(program: str, ports: list[UsedPort], commands: tuple[str, ...]) -> 
 
 
 def _closed(
-    rules: str, program: str, closed: list[tuple[UsedPort, str]], last: str
+    who: str,
+    closed: Sequence[UsedPort],
+    needed: Sequence[UsedPort],
+    commands: tuple[str, ...],
+    *,
+    is_seen: bool,
 ) -> Iterator[Problem]:
-    """Yield a problem if `rules` leave ports closed, or if only root can see the rules.
+    """Yield a problem if the firewall `who` leaves ports closed, or if only root can see its rules.
 
-    `closed` has these ports, each with the command that opens it. `last` is a command to run after
-    all these commands, or "".
+    It is an error only for the ports that are `needed` by every cluster.
     """
     if not closed:
         return
-    names = " and ".join(_name(port) for port, _ in closed)
-    commands = (*(command for _, command in closed), *((last,) if last else ()))
-    if rules:
-        yield (
-            "error",
-            f"{program} keeps {names} closed: {KEEPS_OUT}; {_EACH_NODE}",
-            commands,
-        )
-    else:
-        text = f"{program} runs, and only root can see whether {names} are open to other nodes"
+    errors = " and ".join(_name(port) for port in closed if port in needed)
+    others = " and ".join(_name(port) for port in closed if port not in needed)
+    if not is_seen:
+        names = ", ".join(map(_name, closed))
+        text = f"{who} runs, and only root can see whether {names} are open to other nodes"
         yield "warning", f"{text}; {_EACH_NODE}", commands
+    elif errors:
+        more = f", and {others}, too" if others else ""
+        yield "error", f"{who} keeps {errors} closed{more}: {KEEPS_OUT}; {_EACH_NODE}", commands
+    else:
+        effect = "routes and encrypted networks fail between nodes"
+        yield "warning", f"{who} keeps {others} closed: {effect}; {_EACH_NODE}", commands
 
 
 def _dropping(firewall: FirewallFacts) -> Iterator[Problem]:
@@ -338,6 +338,13 @@ def _dropping(firewall: FirewallFacts) -> Iterator[Problem]:
 def _wanted_ports(facts: HostFacts) -> tuple[UsedPort, UsedPort]:
     settings = facts.settings
     return UsedPort(settings.listen_port, "tcp", ""), UsedPort(settings.data_path_port, "udp", "")
+
+
+def _tunnel_ports(facts: HostFacts) -> tuple[UsedPort, ...]:
+    """Return the port of encrypted networks, unless this kernel cannot have them."""
+    if facts.kernel.modules.get("wireguard") == "missing":
+        return ()
+    return (UsedPort(facts.settings.data_path_port + 1, "udp", ""),)
 
 
 def _wanted(facts: HostFacts) -> str:

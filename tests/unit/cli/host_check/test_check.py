@@ -97,6 +97,7 @@ def test_a_good_machine_has_a_line_for_each_subject() -> None:
                                    "### tuple ### allow udp 4789 0.0.0.0/0 any 0.0.0.0/0 in\n")},
          "warning", "opens 4789/udp for all addresses", "proto udp\nufw delete allow 4789/udp"),
         ({"firewall": FirewallFacts(firewalld='<zone><port port="2377" protocol="tcp"/>'
+                                         '<port port="4790" protocol="udp"/>'
                                          '<port port="4789" protocol="udp"/></zone>')},
          "warning", "opens 2377/tcp and 4789/udp for all", "--remove-port=4789/udp"),
         ({"firewall": FirewallFacts(ufw="")}, "warning", "only root can see",
@@ -150,16 +151,40 @@ def test_each_problem_is_reported_with_its_remedy(
             firewall_forwarding.nft_commands("ip a b", ""))),))},
         {"firewall": FirewallFacts(ufw="### tuple ### allow any any 0.0.0.0/0 any 10.0.0.0/24 in")},
         {"firewall": FirewallFacts(ufw="### tuple ### allow tcp 2377 0.0.0.0/0 any 192.0.2.2 in\n"
+                                  "### tuple ### allow udp 4790 0.0.0.0/0 any 192.0.2.2 in\n"
                                   "### tuple ### allow udp 4789 0.0.0.0/0 any 0.0.0.0/0 in_wg0")},
         {"firewall": FirewallFacts(firewalld='<zone><source address="192.0.2.0/24"/>'
                                         '<port port="2377" protocol="tcp"/></zone>'
                                         '<zone><rule family="ipv4"><source address="192.0.2.2"/>'
+                                        '<port port="4790" protocol="udp"/>'
                                         '<port port="4789" protocol="udp"/><accept/></rule>')},
         {"kernel": KERNEL._replace(sysctls={"net.bridge.bridge-nf-call-iptables": "1"})},
     ],
 )  # fmt: skip
 def test_harmless_conditions_are_not_reported_as_problems(changes: dict[str, Any]) -> None:
     assert problems(**changes) == []
+
+
+@pytest.mark.parametrize(
+    "firewall",
+    [
+        FirewallFacts(ufw="### tuple ### allow any 2377,4789 0.0.0.0/0 any 192.0.2.2 in"),
+        FirewallFacts(firewalld='<zone><source address="192.0.2.0/24"/>'
+                      '<port port="2377" protocol="tcp"/><port port="4789" protocol="udp"/>'),
+        FirewallFacts(listing="== iptables-nft\n-P INPUT DROP\n"
+                      "-A INPUT -p tcp -m tcp --dport 2377 -j ACCEPT\n"
+                      "-A INPUT -p udp -m udp --dport 4789 -j ACCEPT"),
+    ],
+    ids=["ufw", "firewalld", "iptables"],
+)  # fmt: skip
+def test_a_closed_port_of_encrypted_networks_fails_no_machine(firewall: FirewallFacts) -> None:
+    [found] = problems(firewall=firewall)
+    assert found.level == "warning"
+    assert "keeps 4790/udp closed: routes and encrypted networks fail" in found.text
+    assert "4790" in found.remedy[0]
+    without_wireguard = KERNEL._replace(modules=KERNEL.modules | {"wireguard": "missing"})
+    others = problems(firewall=firewall, kernel=without_wireguard)
+    assert [one.subject for one in others] == ["kernel"]
 
 
 def test_errors_are_listed_before_warnings() -> None:
@@ -265,7 +290,7 @@ def test_an_option_of_the_kernel_is_missing_only_if_its_configuration_says_so() 
 def test_only_incoming_rules_of_ufw_open_a_port_also_in_a_list(
     rule: str, levels: list[str]
 ) -> None:
-    text = f"### tuple ### allow udp 4789 0.0.0.0/0 any 10.0.0.0/24 in\n### tuple ### {rule}\n"
+    text = f"### tuple ### allow udp 4789,4790 0.0.0.0/0 any 10.0.0.0/24 in\n### tuple ### {rule}\n"
     assert [one.level for one in problems(firewall=FirewallFacts(ufw=text))] == levels
 
 
