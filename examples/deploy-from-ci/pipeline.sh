@@ -19,7 +19,7 @@ esac
 
 case ${1-} in
 preview)
-    APP_HOST=pr-$2.${PREVIEW_DOMAIN:?set it to a domain such as preview.example.com} \
+    BACKUP=off APP_HOST=pr-$2.${PREVIEW_DOMAIN:?set it to a domain such as preview.example.com} \
         "$deploy" "pr-$2" --env-from staging --expires 7d
     ;;
 close) "$deploy" --remove "pr-$2" ;;
