@@ -18,12 +18,13 @@ class TaskUsage(msgspec.Struct, frozen=True, kw_only=True):
     """The resource use of a task.
 
     `cpu_ns` is the CPU time since the last start of its container. `memory` is in bytes, without
-    cached files that were not used lately.
+    cached files that were not used lately, and without the `swapped` bytes.
     """
 
     task_id: str
     cpu_ns: int
     memory: int
+    swapped: int = 0
 
 
 class UsageReport(msgspec.Struct, frozen=True, kw_only=True, tag="usage-is"):
@@ -47,3 +48,4 @@ class MeasuredUsage:
     cpus: float | None
     memory: int
     at: dt.datetime
+    swapped: int = 0

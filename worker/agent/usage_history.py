@@ -23,7 +23,7 @@ from common.disk import atomic_files, state_files
 from common.disk.disk_space import read_disk_space
 from common.protocol.task_usage import TaskUsage
 from common.protocol.usage_history import DAY_STEP_S, LENGTH, OF_DAY, STEP_S, UsageSeries
-from worker.engine.container_usage import ContainerUsage
+from worker.engine.container_usage import ContainerUsage, swapped_bytes
 from worker.engine.stats_and_top import machine_cpu_ns
 from worker.runtime.cgroups.machine_memory import available_memory, machine_memory
 
@@ -197,7 +197,7 @@ class UsageHistory:
         for one in usages:
             if service := one.labels.get(SERVICE):
                 before = found.get(service, (0.0, 0.0))
-                found[service] = (before[0] + cpus(one.id), before[1] + one.memory)
+                found[service] = (before[0] + cpus(one.id), before[1] + one.memory_with_swap)
         self._before, self._before_ns = cpu_ns, now_ns
         return found
 
@@ -242,4 +242,5 @@ def task_resource_usage(task_id: str, sample: Mapping[str, Any]) -> TaskUsage:
         task_id=task_id,
         cpu_ns=sample["cpu_stats"]["cpu_usage"]["total_usage"],
         memory=max(memory.get("usage", 0) - droppable, 0),
+        swapped=swapped_bytes(kept),
     )

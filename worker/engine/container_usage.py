@@ -30,6 +30,15 @@ class ContainerUsage(NamedTuple):
         droppable = stat.get("total_inactive_file", stat.get("inactive_file", 0))
         return max(self.usage.memory - droppable, 0)
 
+    @property
+    def memory_with_swap(self) -> int:
+        return self.memory + swapped_bytes(self.usage.memory_stat)
+
+
+def swapped_bytes(memory_stat: Mapping[str, int]) -> int:
+    """Return how much of a cgroup's memory is only in swap."""
+    return memory_stat.get("total_swap", memory_stat.get("swap", 0))
+
 
 class RunningContainer(NamedTuple):
     """A running container with its cgroup, for measuring in another thread."""

@@ -40,7 +40,8 @@ class LeakDetector:
 def _without_files(usage: ContainerUsage) -> int:
     """Return the memory without any cached files, with which a database fills all room."""
     stat = usage.usage.memory_stat
-    return max(usage.memory - stat.get("total_active_file", stat.get("active_file", 0)), 0)
+    files = stat.get("total_active_file", stat.get("active_file", 0))
+    return max(usage.memory_with_swap - files, 0)
 
 
 def find_growth(task_id: str, floors: Sequence[int]) -> Growth | None:

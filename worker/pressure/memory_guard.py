@@ -66,7 +66,7 @@ class MemoryGuard:
         self._kills: list[Kill] = []
         self._has_started = False  # whether a container has started since `measure`
         self._machine = Machine()  # at the last look
-        self._measured = Measurement(self._machine, {}, {}, Growth())
+        self._measured = Measurement(self._machine, {}, {}, {}, Growth())
         self._held_by_builds = 0
         self._task_growth = Growth()  # of the tasks that the guard may limit
         self._limiters: dict[str, Limiter] = {}  # by slot
@@ -175,11 +175,12 @@ class MemoryGuard:
         machine = Machine(self._read_total(), available, self._read_swap())
         used = {id: usage.held for id, usage in usages.items()}
         containers = {container.id: container for container, _ in running}
-        growth = self._measured.growth.after(used, machine.step)
+        with_swap = {id: usage.total for id, usage in usages.items()}
+        growth = self._measured.growth.after(with_swap, machine.step)
         builds = [each for each in running if slot_of(each.cgroup) == self._slots.builds]
         self._machine = machine
         self._held_by_builds = sum(used[build.id] for build, _ in builds)
-        self._measured = Measurement(machine, containers, used, growth)
+        self._measured = Measurement(machine, containers, used, with_swap, growth)
         tasks = [each for each in running if own_slot(each.cgroup)]
         if not self._slots.enabled:
             self._set_scores(tasks, None)

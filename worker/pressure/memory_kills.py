@@ -23,8 +23,9 @@ class Measurement(NamedTuple):
 
     machine: Machine
     containers: Mapping[str, Container]
-    used: Mapping[str, int]
-    growth: Growth
+    used: Mapping[str, int]  # in RAM
+    with_swap: Mapping[str, int]
+    growth: Growth  # of `with_swap`
 
 
 def describe_kill(
@@ -49,7 +50,7 @@ def _held_at_kill(kill: Kill, earlier: Measurement, later: Measurement) -> int:
 
     The machine was full, so the victim had what was available both before and after.
     """
-    sizes = [each.used.get(kill.container.id, 0) for each in (earlier, later)]
+    sizes = [each.with_swap.get(kill.container.id, 0) for each in (earlier, later)]
     if not kill.has_slot:
         return max(sizes)
     room = min(sizes[0] + earlier.machine.available, sizes[1] + later.machine.available)
@@ -63,13 +64,13 @@ def _grower(
     grower = later.growth.grower
     is_another = grower is not None and grower.id != victim_id
     # What the victim grew before another container became the grower is not the cause.
-    unseen = victim.now - earlier.used.get(victim_id, 0)
+    unseen = victim.now - earlier.with_swap.get(victim_id, 0)
     growth = unseen if is_another else victim.now - victim.before
     if growth >= later.machine.step:
         return victim
     if grower is None:
         return None
-    return _consumer(later.containers[grower.id], grower.before, later.used[grower.id])
+    return _consumer(later.containers[grower.id], grower.before, later.with_swap[grower.id])
 
 
 def _consumer(container: Container, before: int, now: int) -> Consumer:

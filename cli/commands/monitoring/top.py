@@ -213,12 +213,15 @@ def _sorted(
 
     Tasks that do not run come first, because a small screen cuts off the end.
     """
-    field = {"cpu": "CPUs", "memory": "MemoryBytes"}.get(order, "")
+
+    def weight(figure: dict[str, Any]) -> float:
+        return {"cpu": figure.get("CPUs") or 0, "memory": _memory(figure)}.get(order, 0)
+
     return sorted(
         tasks,
         key=lambda task: (
             task["Status"]["State"] == "running",
-            -(usage.get(task["ID"], {}).get(field) or 0),
+            -weight(usage.get(task["ID"], {})),
             names.get(task.get("ServiceID", ""), ""),
             task.get("Slot", 0),
         ),
@@ -231,8 +234,13 @@ def _used(tasks: list[Task], usage: dict[str, dict[str, Any]]) -> tuple[str, str
     cpus = [figure["CPUs"] for figure in figures if figure["CPUs"] is not None]
     if not figures:
         return "-", "-"
-    memory = fmt.human_size_binary(sum(figure["MemoryBytes"] for figure in figures))
+    memory = fmt.human_size_binary(sum(map(_memory, figures)))
     return (f"{100 * sum(cpus):.1f}%" if cpus else "-"), memory
+
+
+def _memory(figure: dict[str, Any]) -> int:
+    """Return the bytes of a task with its swap, of which leaders before 0.9.0 say nothing."""
+    return int(figure.get("MemoryBytes", 0) + figure.get("SwapBytes", 0))
 
 
 def _total_memory(node: Node) -> str:

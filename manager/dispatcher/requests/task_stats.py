@@ -69,7 +69,8 @@ class TaskUsageCache:
                 continue
             self._samples[usage.task_id] = _Sample(report.at_ns, usage.cpu_ns)
             cpus = None if before is None else _rate(before, report.at_ns, usage.cpu_ns)
-            self._used[usage.task_id] = MeasuredUsage(cpus, max(usage.memory, 0), self._now())
+            memory, swapped = max(usage.memory, 0), max(usage.swapped, 0)
+            self._used[usage.task_id] = MeasuredUsage(cpus, memory, self._now(), swapped)
 
     def _own(self, node_id: str, tasks: Iterable[TaskUsage]) -> Iterable[TaskUsage]:
         return [each for each in tasks if self._nodes.get(each.task_id) == node_id]

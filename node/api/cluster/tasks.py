@@ -89,7 +89,10 @@ class TaskRoutes:
         known = {id: used for id in tasks if (used := usage.get(id)) is not None}
         usage.request(tasks)
         return json_response(
-            {id: {"CPUs": used.cpus, "MemoryBytes": used.memory} for id, used in known.items()}
+            {
+                id: {"CPUs": used.cpus, "MemoryBytes": used.memory, "SwapBytes": used.swapped}
+                for id, used in known.items()
+            }
         )
 
     def _tasks_json(self, tasks: Sequence[Task]) -> list[dict[str, Any]]:

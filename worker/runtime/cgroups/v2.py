@@ -360,6 +360,11 @@ class CgroupV2:
     def usage(self, path: str) -> CgroupUsage:
         directory = f"{self._root}/{path}"
         cpu = parse_key_values(read(f"{directory}/cpu.stat"))
+        stat = parse_key_values(read_or_default(f"{directory}/memory.stat", ""))
+        # Pages of the swap cache are in memory, too. Version 1 has the rest in memory.stat.
+        swap = parse_limit(read_or_default(f"{directory}/memory.swap.current", "0"))
+        if swap > stat.get("swapcached", 0):
+            stat["swap"] = swap - stat.get("swapcached", 0)
         return CgroupUsage(
             cpu_ns=cpu.get("usage_usec", 0) * 1000,
             cpu_user_ns=cpu.get("user_usec", 0) * 1000,
@@ -369,7 +374,7 @@ class CgroupV2:
             periods=cpu.get("nr_periods", 0),
             memory=parse_limit(read_or_default(f"{directory}/memory.current", "0")),
             memory_limit=parse_limit(read_or_default(f"{directory}/memory.max", "max")),
-            memory_stat=parse_key_values(read_or_default(f"{directory}/memory.stat", "")),
+            memory_stat=stat,
             pids=parse_limit(read_or_default(f"{directory}/pids.current", "0")),
             pids_limit=parse_limit(read_or_default(f"{directory}/pids.max", "max")),
             disks=parse_io_stat(read_or_default(f"{directory}/io.stat", "")),

@@ -37,6 +37,17 @@ def follow(
     return by_age
 
 
+def test_a_leak_that_goes_into_swap_is_reported():
+    reports = []
+    detector = LeakDetector(reports.append)
+    for age in range(0, 2 * HOUR, STEP_S):
+        sample = usage(50)
+        sample.usage.memory_stat["swap"] = age * 300 * MIB // HOUR
+        detector.add(age, [sample])
+    [growth] = reports[-1]
+    assert growth.now > 500 * MIB
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_leak_is_reported_with_its_rate_long_before_it_has_taken_600_mib(seed):
     rng = random.Random(seed)

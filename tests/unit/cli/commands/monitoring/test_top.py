@@ -61,6 +61,13 @@ def test_top_shows_nodes_services_and_sorted_tasks() -> None:
     assert [line.split()[0] for line in by_memory[-3:]] == ["web.3", "web.1", "web.2"]
 
 
+def test_top_counts_swap() -> None:
+    usage = USAGE | {"t2": USAGE["t2"] | {"SwapBytes": 149 << 20}}
+    shown = top.render_view(top.ClusterState(NODES, SERVICES, TASKS, usage, FREE), "memory")
+    assert [line.split()[0] for line in shown[-2:]] == ["web.2", "web.1"]
+    assert "150MiB" in shown[-2]
+
+
 def test_top_counts_the_slots_of_jobs_from_1() -> None:
     """The API counts them from 0, as Docker does."""
     tasks = [{**task(number, "running"), "JobIteration": {"Index": 1}} for number in (0, 1)]
