@@ -13,6 +13,7 @@ _ELSEWHERE = ("first-day", "from-docker", "variables", "stateful-services", "tut
 # These need packages from the internet, a spare machine or Trivy. Their commands are only parsed.
 _NOT_TYPED = ("how-deployments-work", "replace-a-machine", "lost-machine", "production")
 _NOT_TYPED += ("staging",)  # tests/databases/test_staging_guide.py types it, with backups
+_NOT_TYPED += ("redis",)  # tests/databases/test_redis_guide.py runs it on real Redis
 _NOT_TYPED += ("trial-cluster",)  # test_trial_cluster.py runs such commands as an ordinary user
 GUIDES = {path.stem: path for path in sorted(ROOT.glob("docs/guides/*.md"))}
 PAGES = {"README": ROOT / "README.md"} | {
@@ -110,7 +111,8 @@ def commands(page: str) -> list[str]:
 
 def compose_files(page: Path) -> list[str]:
     """Return the page's compose files. The first is complete, and each later one overrides it."""
-    pattern = r"^    services:\n(?:    .+\n)+|(?<=```yaml\n)services:\n(?:(?!```).+\n)+"
+    indented = r"^(?:    x-.+\n(?:      .+\n)+)*    services:\n(?:    .+\n)+"
+    pattern = indented + r"|(?<=```yaml\n)services:\n(?:(?!```).+\n)+"
     return [textwrap.dedent(block) for block in re.findall(pattern, page.read_text(), re.MULTILINE)]
 
 

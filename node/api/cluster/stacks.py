@@ -244,7 +244,9 @@ class StackRoutes:
         return await stream_json_objects(request, while_leading(manager, reports()), JSON_LINES)
 
     async def _with_warnings(self, found: "DeploymentInfo") -> object:
-        from manager.diagnosis.connectivity_problems import path_warnings  # only managers need it
+        # Imported on first use, because only managers need them.
+        from manager.diagnosis.connectivity_problems import path_warnings
+        from manager.diagnosis.redis_advice import announce_warnings
 
         deployments = leading_manager(self._daemon).api.deployments
         # Some images are only known once their tasks have containers.
@@ -256,8 +258,9 @@ class StackRoutes:
             warnings += deployments.ignored_check_warnings(changed)
             warnings += deployments.closed_port_warnings(changed)
             view = leading_manager(self._daemon).store.view()
-            services = (one for name in names for one in view.find(Service, name=name))
+            services = [one for name in names for one in view.find(Service, name=name)]
             warnings += path_warnings(view, services)
+            warnings += announce_warnings(view, services, changed)
         return to_builtins(found) | {"Warnings": warnings}
 
     async def start_deployment(self, request: web.Request) -> web.StreamResponse:
