@@ -1,4 +1,4 @@
-"""Checks the pings in the tunnel of encrypted networks, and the names that lead into it.
+"""Checks which nodes are pinged in the tunnel of encrypted networks, and what is reported.
 
 Without WireGuard in the kernel, a plain VXLAN link on its port takes its place.
 """
@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from common.protocol.overlay_probes import PathCheck
 from tests.kernel.network.conftest import MakeLab
-from tests.kernel.network.rig import NETWORK, OTHER, Lab, Service, resolve, sh, spec
+from tests.kernel.network.rig import NETWORK, Lab, Service, sh
 from worker.network import netns
 from worker.network.ipam import TUNNELS, wireguard_address
 from worker.network.netlink.connection import ROUTE, NetlinkSocket
@@ -107,15 +107,3 @@ async def test_a_closed_port_is_reported_by_the_nodes_that_need_it(make_lab: Mak
     assert await closed_tunnels(lab) == [(2,), (1,), ()]
     drop(lab, 4789)  # the node may just be dead
     assert await closed_tunnels(lab) == [(), (), ()]
-
-
-async def test_a_new_sandbox_prefers_the_encrypted_network_for_names(make_lab: MakeLab) -> None:
-    lab = await make_lab(1)
-    await lab.join()
-    db = Service(lab, "db", "10.0.1.2").entry
-    vips = {NETWORK.id: "10.0.1.2", OTHER.id: "10.0.2.2"}
-    await lab.put(NETWORK, replace(OTHER, encrypted=True), replace(db, vips=vips))
-    plain, secure = spec("app", "10.0.1.10"), spec("app", "10.0.2.10", OTHER)
-    both = replace(plain, attachments=(*plain.attachments, *secure.attachments))
-    sandbox = await lab.nodes[0].networks.open_sandbox(both)
-    assert await resolve(sandbox.netns, "db") == (0, ["10.0.2.2"])

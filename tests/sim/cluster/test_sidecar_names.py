@@ -51,7 +51,7 @@ def resolve(cluster, name, asker="s_front"):
 
 
 def leads_to(cluster, vip, service):
-    table, (network, _, address, _) = cluster["m1"].networks.table, scope_of(cluster, service)
+    table, (network, _, address) = cluster["m1"].networks.table, scope_of(cluster, service)
     return table.active_addresses(network, table.vips(network)[vip]) == [address]
 
 

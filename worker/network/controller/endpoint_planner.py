@@ -108,8 +108,7 @@ class EndpointPlanner:
             )
             return SandboxRecord(spec=spec, sandbox=made)
         empty = Sandbox(id=spec.id, netns="", host_ports=ports, resolv_conf=text)
-        record = SandboxRecord(spec=spec, sandbox=empty, prefers_encrypted=True)
-        return self.plan_attachments(record, spec)
+        return self.plan_attachments(SandboxRecord(spec=spec, sandbox=empty), spec)
 
     def resolv_conf(self, spec: SandboxSpec, machine: str) -> str:
         """Return a sandbox's resolv.conf. `machine`: the text of the machine's file."""

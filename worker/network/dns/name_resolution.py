@@ -3,7 +3,6 @@
 A sandbox can resolve the names on its own networks. If several networks have a name, the first one
 counts, in the order of the sandbox's attachments. NAME.NETWORK means NAME on this one NETWORK.
 But for a task of a stack, a service of that stack comes before all others that have the name.
-If the name means the same service on several networks, an encrypted one comes first.
 
 Names of inactive tasks are skipped. If nothing else has the name, the answer is that it does not
 exist, and other DNS servers are not asked.
@@ -45,7 +44,6 @@ class NetworkScope(NamedTuple):
     network_id: str
     network_name: str
     address: str = ""  # the sandbox's own, by which its service is found
-    prefers_encrypted: bool = False  # see `SandboxRecord`
 
 
 class NameTable(Protocol):
@@ -119,7 +117,7 @@ def lookup(table: NameTable, scopes: Sequence[NetworkScope], name: str) -> Looku
         matches = _in_stacks(matches, _own_stacks(table, scopes)) or matches
     found = None
     for match in matches:
-        served = _where_served(table, scopes, match, matches) if len(matches) > 1 else match
+        served = _where_served(table, match, matches) if len(matches) > 1 else match
         found = _own_addresses(table, scopes, served) or _found(table, served)
         if found.exists:
             return found
@@ -192,31 +190,18 @@ def _with_container_names(
     return owned
 
 
-def _where_served(
-    table: NameTable, scopes: Sequence[NetworkScope], match: _Match, matches: Sequence[_Match]
-) -> _Match:
-    """Return the best of the `matches` that mean the same services as `match`.
+def _where_served(table: NameTable, match: _Match, matches: Sequence[_Match]) -> _Match:
+    """Return the first of `matches` where the services of `match` have a task, or else `match`.
 
-    One with an active task is best, because an update gives a service its name on a new network
-    before it has a task there. Of these, an encrypted one comes before the first one.
+    An update gives a service its name on a new network before it has a task there.
     """
     ids = [item.service_id for item in match.items if isinstance(item, ServiceEntry)]
-    if not ids:
-        return match
-    same = [other for other in matches if other.items == match.items]
-    served = [one for one in same if any(table.has_active_tasks(one.network_id, id) for id in ids)]
-    encrypted = {
-        scope.network_id
-        for scope in scopes
-        if scope.prefers_encrypted and _is_encrypted(table, scope.network_id)
-    }
-    usual = served[0] if served else match
-    return next((one for one in served or same if one.network_id in encrypted), usual)
-
-
-def _is_encrypted(table: NameTable, network_id: str) -> bool:
-    network = table.network(network_id)
-    return network is not None and network.encrypted
+    for other in matches:
+        if other.items == match.items and any(
+            table.has_active_tasks(other.network_id, id) for id in ids
+        ):
+            return other
+    return match
 
 
 def _own_addresses(

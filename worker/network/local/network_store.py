@@ -293,12 +293,7 @@ def dns_scopes(record: SandboxRecord, bridge: str) -> list[NetworkScope]:
     proxy's network never is: its names would lead to addresses that tasks cannot reach.
     """
     return [
-        NetworkScope(
-            item.network_id,
-            item.network_name,
-            item.address.partition("/")[0],
-            record.prefers_encrypted,
-        )
+        NetworkScope(item.network_id, item.network_name, item.address.partition("/")[0])
         for item in record.spec.attachments
         if (item.network_id != bridge or item.links) and item.network_id != proxy_network.NETWORK_ID
     ]

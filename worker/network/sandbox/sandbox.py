@@ -140,9 +140,6 @@ class SandboxRecord(msgspec.Struct, frozen=True, kw_only=True):
     unfinished: tuple[str, ...] = ()
     # whether other containers may use this sandbox, perhaps for longer than its own container
     shared: bool = False
-    # Whether names lead to an encrypted network first. Not for sandboxes from before release 0.9.0:
-    # their programs have looked up other addresses, and may listen at one.
-    prefers_encrypted: bool = False
 
     def with_netns(self, namespace: Path) -> "SandboxRecord":
         """Return a copy of the record with the path of its network namespace."""
