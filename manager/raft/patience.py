@@ -29,5 +29,6 @@ class Patience:
     def on_stall(self, ticks: int, config: RaftConfig) -> None:
         """Record that a leader has stalled. It counts if it could have caused an election."""
         if ticks and ticks + config.heartbeat_ticks >= config.election_min_ticks:
-            self.ticks = min(max(self.ticks, _MARGIN * ticks), config.patience_max_ticks)
-            self._calm = 0
+            needed = min(_MARGIN * ticks, config.patience_max_ticks)
+            if 2 * needed >= self.ticks:  # short stalls do not keep up what a long one has needed
+                self.ticks, self._calm = max(self.ticks, needed), 0

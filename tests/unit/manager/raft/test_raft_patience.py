@@ -4,6 +4,7 @@ import msgspec
 import pytest
 
 from manager.raft.message import Heartbeat, Message, encode
+from manager.raft.patience import Patience
 from manager.raft.pending_work import Role
 from tests.support.raft.cores import CONFIG, Cores, core, without
 
@@ -63,6 +64,16 @@ def test_a_leader_that_lost_its_term_in_a_stall_protects_the_next_one(learns_fir
         cores.tick("c")
         cores.settle(without("b"))
     assert Role.LEADER in (cores["a"].role, cores["c"].role)
+
+
+def test_short_stalls_do_not_keep_up_the_patience_of_a_long_one():
+    patience, short = Patience(), 400 // CONFIG.tick_ms
+    patience.on_stall(STALL, CONFIG)
+    for _ in range(2):
+        for _ in range(CONFIG.calm_ticks * 3 // 4):
+            patience.tick(CONFIG)
+        patience.on_stall(short, CONFIG)
+    assert patience.ticks == 2 * short
 
 
 def test_the_stall_of_a_follower_changes_nothing():
