@@ -34,6 +34,8 @@ SUSPECT_SHARE = 0.2  # while a loss is not confirmed yet, the next check follows
 NEW_PEERS = 2  # number of peers that are chosen at random for each check
 LOST_MAX = 3  # maximum number of lost paths that a node tries again, and that are stored for it
 MISSES = 3  # a path counts as lost after this many checks in a row
+# The same for a tunnel. These take over 20 s: WireGuard replaces a dead session only after 15 s.
+TUNNEL_MISSES = 8
 LOSS_CHECKS = 5  # a path is lossy once `MISSES` of so many checks lost packets, and until none did
 CLOCK_S = 5  # clocks may differ by less than this many seconds
 # A join waits for the first probes. So while a node cannot send them yet, or is unreached, this
@@ -85,8 +87,8 @@ class _Session:
 
     @property
     def has_suspects(self) -> bool:
-        counts = (*(miss.count for miss in self.misses.values()), *self.tunnel_misses.values())
-        return any(count < MISSES for count in counts)
+        in_tunnel = any(count < TUNNEL_MISSES for count in self.tunnel_misses.values())
+        return in_tunnel or any(miss.count < MISSES for miss in self.misses.values())
 
 
 class ConnectivityChecks:
@@ -241,7 +243,7 @@ class ConnectivityChecks:
         if not cluster_supports(self._store.view(), "tunnel_check"):
             return ()
         kept = (id for id in known if id in silent or (id not in tried and self._may_be_up(id)))
-        found = (id for id, count in session.tunnel_misses.items() if count >= MISSES)
+        found = (id for id, count in session.tunnel_misses.items() if count >= TUNNEL_MISSES)
         return tuple(sorted([*dict.fromkeys((*kept, *found))][:LOST_MAX]))
 
     def _witnesses(self) -> list[str]:

@@ -194,13 +194,13 @@ def test_only_a_certain_difference_of_clocks_counts(began, ended, answered, know
 async def test_a_tunnel_is_closed_only_after_several_checks_in_a_row(world):
     await world.add(2)
     await asyncio.sleep(30)
-    for misses in range(1, connectivity_checks.MISSES + 1):
+    for misses in range(1, 9):  # with their pings, eight outlast a new handshake of WireGuard
         world.asked.clear()
         world.says = {1: {"closed_tunnels": (2,)}}
         while sum(index == 1 for index, _ in world.asked) < misses:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
         await asyncio.sleep(0.1)
-        is_closed = misses == connectivity_checks.MISSES
+        is_closed = misses == 8
         assert world.stored(1).closed_tunnels == (("n2",) if is_closed else ())
         world.says = {}
         await asyncio.sleep(13)
