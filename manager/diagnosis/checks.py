@@ -198,5 +198,5 @@ def _affects(
         or has_taken_port_of(snapshot.view, problem, service)
         or (problem.kind, problem.name) == ("stack", service.spec.labels.get(STACK))
         or (problem.kind == "backup" and problem.name in backups)
-        or affects_service_network(problem.kind, problem.name, service)
+        or affects_service_network(snapshot.view, problem.kind, problem.name, service)
     )

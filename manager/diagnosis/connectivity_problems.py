@@ -7,6 +7,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from common.model.cluster import Cluster
+from common.model.extension_labels import ROUTE
+from common.model.network import Network
 from common.model.node import SHARED_MTU_MIN, Node, NodeState, UnreachablePeer
 from common.model.remedy import Words, command, shell_command, upgrade_remedy
 from common.model.service import Service
@@ -20,6 +22,7 @@ from manager.queries.nodes import hostname_or_id
 from manager.store.view import View
 
 NETWORK = "network"  # name of the problems that concern all services with networks or ports
+TUNNEL = "encryption"  # and of those that concern only routes and encrypted networks
 _NAMED_MAX = 5
 
 
@@ -58,7 +61,7 @@ def connectivity_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         (n for n in snapshot.nodes if n.status.state is NodeState.READY), key=hostname_or_id
     )
     yield from _lost(snapshot.view, _pairs(ready))
-    yield from _closed_tunnels(snapshot.view, ready)
+    yield from _closed_tunnels(snapshot.view, ready, {})
     yield from _lossy(ready)
     yield from _conntrack(ready)
     yield from _clocks(ready)
@@ -71,21 +74,37 @@ def lost_paths_of(view: View, node: Node) -> list[Problem]:
     return list(_lost(view, [pair for pair in _pairs(ready) if node.id in _ends([pair])]))
 
 
-def path_warnings(view: View, services: Iterable[Service]) -> list[str]:
-    """Return what is known to be lost between nodes, if one of them has a task of `services`."""
+def path_warnings(
+    view: View, services: Sequence[Service], reports: Mapping[str, PathReport]
+) -> list[str]:
+    """Return what is lost between nodes, if one of them has a task of `services` that needs it.
+
+    `reports` adds what nodes have just probed at the same time, by node id.
+    """
     ready = [one for one in view.find(Node) if one.status.state is NodeState.READY]
-    problems = [*_lost(view, _pairs(ready)), *_closed_tunnels(view, ready)]
-    if not problems:
-        return []
-    users = (one for one in services if affects_service_network("cluster", NETWORK, one))
-    tasks = (task for service in users for task in view.find(Task, service_id=service.id))
-    # The tasks of a failed deployment may have been stopped already.
-    nodes = {task.node_id for task in tasks}
+    problems = [*_lost(view, _pairs(ready)), *_closed_tunnels(view, ready, reports)]
     return [
         "; ".join([problem.text, *problem.reasons, "see: shoal why"])
         for problem in problems
-        if nodes.intersection(problem.nodes)
+        if _nodes_of_users(view, services, problem.name).intersection(problem.nodes)
     ]
+
+
+def tunnels_to_probe(view: View, services: Sequence[Service]) -> dict[str, list[int]]:
+    """Return a few nodes whose tunnels `services` need: node id -> indexes of its peers."""
+    users = _nodes_of_users(view, services, TUNNEL)
+    ready = (one for one in view.find(Node) if one.status.state is NodeState.READY) if users else ()
+    able = [one for one in ready if one.description.tunnel_key]
+    chosen = sorted(able, key=lambda one: one.id not in users)[:_NAMED_MAX]
+    if len(chosen) < 2:
+        return {}
+    return {one.id: [peer.index for peer in chosen if peer is not one] for one in chosen}
+
+
+def _nodes_of_users(view: View, services: Sequence[Service], problem_name: str) -> set[str]:
+    users = (one for one in services if affects_service_network(view, "cluster", problem_name, one))
+    # The tasks of a failed deployment may have been stopped already.
+    return {task.node_id for one in users for task in view.find(Task, service_id=one.id)}
 
 
 def problems_from_probes(
@@ -132,18 +151,33 @@ def _data_path_port(view: View) -> int:
     return next((cluster.data_path_port for cluster in view.find(Cluster)), 0)
 
 
-def _closed_tunnels(view: View, nodes: Sequence[Node]) -> Iterator[Problem]:
+def _closed_tunnels(
+    view: View, nodes: Sequence[Node], reports: Mapping[str, PathReport]
+) -> Iterator[Problem]:
+    probed = [node for node in nodes if node.id in reports]
+
+    def closed_to(node: Node) -> list[str]:
+        stored = node.checks.closed_tunnels if node.checks else ()
+        silent = reports[node.id].closed_tunnels if node.id in reports else ()
+        # One probe is enough only from both ends: then neither waits for the other's handshake.
+        fresh = (
+            peer.id
+            for peer in probed
+            if peer.index in silent and node.index in reports[peer.id].closed_tunnels
+        )
+        return [*stored, *fresh]
+
     places = {node.id: _place(node) for node in nodes}
     if pairs := {
         " and ".join(sorted((places[node.id], places[id]))): (node.id, id)
         for node in nodes
-        for id in (node.checks.closed_tunnels if node.checks else ())
+        for id in closed_to(node)
         if id in places
     }:
         port = _data_path_port(view) + 1
         yield _problem(
             "error",
-            NETWORK,
+            TUNNEL,
             (id for ends in pairs.values() for id in ends),
             f"routes and encrypted networks fail between some nodes: {port}/udp is blocked",
             [f"no encrypted packet passes between {pair}" for pair in sorted(pairs)],
@@ -158,8 +192,12 @@ def _open_port(port: int) -> Words:
     )
 
 
-def affects_service_network(kind: str, name: str, service: Service) -> bool:
+def affects_service_network(view: View, kind: str, name: str, service: Service) -> bool:
     """Whether the problem with this kind and name is one of the network that `service` uses."""
+    if (kind, name) == ("cluster", TUNNEL):
+        networks = (view.get(Network, one.target) for one in service.spec.task_template.networks)
+        is_encrypted = any(one is not None and one.spec.is_encrypted for one in networks)
+        return is_encrypted or ROUTE in service.spec.labels
     uses = service.endpoint.ports or service.spec.task_template.networks
     return (kind, name) == ("cluster", NETWORK) and bool(uses)
 

@@ -6,7 +6,7 @@ Docker's API has no stacks: Docker's clients mark the objects of a stack with a 
 import asyncio
 import functools
 from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
@@ -38,6 +38,8 @@ if TYPE_CHECKING:
     from manager.deployments.describe import DeploymentInfo
     from manager.deployments.losses import Proposal
     from manager.store.store import Tx
+
+_PROBE_S = 3.0  # a hung node delays the end of a deployment by so many seconds at most
 
 
 class StackRoutes:
@@ -244,8 +246,7 @@ class StackRoutes:
         return await stream_json_objects(request, while_leading(manager, reports()), JSON_LINES)
 
     async def _with_warnings(self, found: "DeploymentInfo") -> object:
-        # Imported on first use, because only managers need them.
-        from manager.diagnosis.connectivity_problems import path_warnings
+        # Imported on first use, because only managers need it.
         from manager.diagnosis.redis_advice import announce_warnings
 
         deployments = leading_manager(self._daemon).api.deployments
@@ -259,9 +260,22 @@ class StackRoutes:
             warnings += deployments.closed_port_warnings(changed)
             view = leading_manager(self._daemon).store.view()
             services = [one for name in names for one in view.find(Service, name=name)]
-            warnings += path_warnings(view, services)
+            warnings += await self._path_warnings(services, changed)
             warnings += announce_warnings(view, services, changed)
         return to_builtins(found) | {"Warnings": warnings}
+
+    async def _path_warnings(self, services: Sequence[Service], changed: list[str]) -> list[str]:
+        """Try the tunnels first: a quick deployment may have been the first to need them."""
+        from manager.diagnosis.connectivity_problems import path_warnings, tunnels_to_probe
+
+        manager = leading_manager(self._daemon)
+        new = [service for service in services if service.spec.name in changed]
+        reports = {}
+        if peers := tunnels_to_probe(manager.store.view(), new):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_PROBE_S):
+                    reports = await manager.dispatcher.paths.probe_now(peers)
+        return path_warnings(manager.store.view(), services, reports)
 
     async def start_deployment(self, request: web.Request) -> web.StreamResponse:
         """Start a deployment, which the leader takes to its end. With `dryRun`, only plan it."""
