@@ -18,6 +18,7 @@ from common.model.mounts import Mount
 from common.model.task import Task
 from common.protocol.api_socket import SOCKET
 from common.volumes import anonymous_volumes
+from common.volumes.anonymous_volumes import EDIT_PREFIX, HELD_PREFIX
 from common.volumes.image_settings import ImageSettings, telling_variables
 from common.volumes.service_kind import classify
 from worker.agent import container_config
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _SERVICE_ID, _TASK_NAME = "com.docker.swarm.service.id", "com.docker.swarm.task.name"
-_EDITS_MAX = 5  # in the status of a task
+_NAMED_MAX = 5  # files of each kind in the status of a task
 
 
 def with_volume_names(engine: "Engine", images: TaskImages, task: Task) -> Task:
@@ -88,7 +89,8 @@ async def take_over(engine: "Engine", task: Task, container: Container) -> list[
     is_stateful = classify(task.service_annotations.labels, spec, image).is_stateful
     if is_stateful or task.resumes:
         await _take_own_files(engine, task, container)
-    edits = []
+    edits: list[str] = []
+    held_back: list[str] = []
     for point in anonymous_points(container):
         if is_stateful or not _copies_image(container, point):
             await engine.kept_volumes.prepare(container, point, follows_image=False)
@@ -96,7 +98,13 @@ async def take_over(engine: "Engine", task: Task, container: Container) -> list[
         elif task.resumes or not point.anonymous:
             await _follow_image(engine, task, container, point)
             edits += await _outdated_edits(engine, task, container, point)
-    return [anonymous_volumes.EDIT_PREFIX + path for path in sorted(edits)[:_EDITS_MAX]]
+            paths = await engine.kept_volumes.held_back_files(point)
+            held_back += (f"{point.destination}/{path}" for path in paths)
+    return _report(EDIT_PREFIX, edits) + _report(HELD_PREFIX, held_back)
+
+
+def _report(prefix: str, paths: list[str]) -> list[str]:
+    return [prefix + path for path in sorted(paths)[:_NAMED_MAX]]
 
 
 async def _outdated_edits(

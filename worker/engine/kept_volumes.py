@@ -86,6 +86,13 @@ class KeptVolumes:
                 return list(files.record.conflicts)
             return await run_in_thread_shielded(files.edited_texts)
 
+    async def held_back_files(self, point: MountPoint) -> tuple[str, ...]:
+        """Return the image's changes that a written database has not got. Raises ShoalError."""
+        if not self._is_plain(point):
+            return ()
+        async with self._open(point) as files:
+            return files.record.held_back
+
     async def after_end(
         self, container: Container, point: MountPoint, running: Container | None
     ) -> None:

@@ -258,3 +258,16 @@ async def test_an_edited_page_keeps_its_script_and_is_named_with_a_remedy():
             assert blog_files(cluster) == {"page": "1.js one", "1.js": "", f"{number}.js": ""}
         assert "/www/page" not in await release(4, **{"shoal.volumes": "anywhere"})
         assert blog_files(cluster) == {"page": "4.js two", "4.js": ""}
+
+
+async def test_a_deployment_names_the_journal_that_a_written_database_does_not_get():
+    async def release(number, files):
+        cluster.registry.push(f"site:{number}", volumes=("/www",), files=files)
+        return await deploy(cluster, "blog", {"web": {"image": f"site:{number}"}})
+
+    async with simulated_cluster() as cluster:
+        await release(1, {})
+        only_process(cluster, "blog_web").write("/www/app.db", "SQLite format 3\0")
+        assert "change of /www/app.db-wal" in await release(2, {"/www/app.db-wal": "\0"})
+        assert list(blog_files(cluster)) == ["app.db"]
+        assert "app.db" not in await release(3, {})

@@ -12,6 +12,7 @@ from pathlib import Path
 from common.disk import atomic_files
 from common.disk.remove_tree import remove_tree
 from worker.volumes.image_files import image_tree
+from worker.volumes.image_files.file_kinds import HEAD_BYTES, FileKind, kind_of
 from worker.volumes.image_files.image_tree import ImageTree
 from worker.volumes.populate_from_image import copy_extended_attributes
 from worker.volumes.project_files import project_file_rules as rules
@@ -90,6 +91,10 @@ class ImageFileAccess(VolumeAccess):
             if parent is not None:
                 return os.lstat(posixpath.basename(path) or ".", dir_fd=parent)
         return None
+
+    def kind(self, path: str) -> FileKind:
+        with self.open(path, stat.S_IFREG) as fd:
+            return kind_of(b"" if fd is None else os.pread(fd, HEAD_BYTES, 0))
 
     def delete_if_empty(self, path: str) -> None:
         present = self.digest_among(path, ["0"])

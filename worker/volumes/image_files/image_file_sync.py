@@ -7,7 +7,7 @@ before it is made, so after a crash the next call finds out what has happened.
 import itertools
 import logging
 import os
-import re
+import posixpath
 import stat
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -15,6 +15,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from worker.volumes.image_files import bytecode_caches
+from worker.volumes.image_files.file_kinds import FileKind
 from worker.volumes.image_files.image_file_access import ImageFileAccess
 from worker.volumes.image_files.image_tree import (
     NEW_VOLUME,
@@ -23,6 +24,11 @@ from worker.volumes.image_files.image_tree import (
     attributes,
     open_tree,
 )
+from worker.volumes.image_files.written_databases import (
+    WrittenDatabases,
+    is_unknown_part,
+    main_file,
+)
 from worker.volumes.populate_from_image import copy_up, is_empty
 from worker.volumes.project_files import project_file_record
 from worker.volumes.project_files import project_file_rules as rules
@@ -30,7 +36,6 @@ from worker.volumes.project_files.project_file_record import REMOVAL, Entry, Rec
 from worker.volumes.project_files.project_file_rules import Action
 
 _DELETED_MAX = 2000  # entries of paths that the volume no longer has
-_HEAD_BYTES = 1024  # a file without a zero byte among these is taken for a text
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +69,7 @@ class ImageFiles:
             for path, version in tree.versions().items():
                 entries[path] = rules.after_write(entries.get(path, Entry()), version)
         entries = _with_few_deleted(entries)
-        earlier = replace(earlier, conflicts=(), added_since_conflict=())
+        earlier = replace(earlier, conflicts=(), added_since_conflict=(), held_back=())
         self._note(replace(earlier, entries=entries, image=image.image_id, mount_points=()))
 
     def note_following(self, follows_image: bool) -> None:
@@ -188,12 +193,34 @@ class ImageFiles:
             if path not in mounted and (not ours or rules.is_as_written(entry, present)):
                 expected[path] = present
             elif theirs:
-                conflicts.add(_database_of(path))
+                conflicts.add(main_file(path))
+        mixed = self._mixed_directories(other._volume, paths, expected.keys())
         for path, present in expected.items():
-            if _database_of(path) not in conflicts and not self._take(other._volume, path, present):
-                conflicts.add(_database_of(path))
+            if main_file(path) in conflicts or posixpath.dirname(path) in mixed:
+                continue
+            if not self._take(other._volume, path, present):
+                conflicts.add(main_file(path))
         self._volume.sync_changes()
-        return not conflicts
+        return not (conflicts or mixed)
+
+    def _mixed_directories(
+        self, other: ImageFileAccess, written: Iterable[str], taken: Collection[str]
+    ) -> set[str]:
+        """Return where the paths `taken` from `other` would be only a part of a database."""
+
+        def is_left_out(path: str) -> bool:
+            if path in taken or not any(is_unknown_part(v, path) for v in (self._volume, other)):
+                return False
+            ours, theirs = self._volume.info(path), other.info(path)
+            return not (ours and theirs and os.path.samestat(ours, theirs))
+
+        directories = {posixpath.dirname(path) for path in written if is_unknown_part(other, path)}
+        return {
+            directory
+            for directory in directories
+            for name in {*self._volume.names(directory), *other.names(directory)}
+            if is_left_out(rules.join(directory, name))
+        }
 
     def _take(self, other: ImageFileAccess, path: str, present: str) -> bool:
         info = other.info(path)
@@ -285,9 +312,11 @@ class ImageFiles:
         """Other files, such as a database that the image has seeded, are meant to differ."""
         if not entry.settled or bytecode_caches.is_cache(path):
             return False
-        with self._volume.open(path, stat.S_IFREG) as fd:
-            if fd is None or b"\0" in os.pread(fd, _HEAD_BYTES, 0):
-                return False
+        info = self._volume.info(path)
+        if info is None or not stat.S_ISREG(info.st_mode):
+            return False
+        if self._volume.kind(path) not in (FileKind.TEXT, FileKind.EMPTY):
+            return False
         versions = (entry.settled, wanted)
         return self._volume.digest_among(path, versions) not in map(rules.digest_of, versions)
 
@@ -328,26 +357,40 @@ class ImageFiles:
     ) -> None:
         """Bring `paths` up to date, in the volume and in `entries`."""
         changes = []
-        pending = {}
         for path in paths:
             entry = entries.setdefault(path, Entry())
             version = wanted.get(path, REMOVAL)
             present = self._volume.digest_among(path, (entry.settled, version))
             if _is_due(entry, present, version):
                 changes.append((path, present, version))
-                pending[path] = replace(entry, pending=version)
             elif version == REMOVAL and present == rules.MISSING:
                 entries[path] = Entry(settled=entry.settled, is_released=True)
+        is_written = bool(changes) and self.is_written((), set())
+        held_back = self._parts_of_databases(tree, entries, changes) if is_written else set()
+        self.record = replace(self.record, held_back=tuple(sorted(held_back)))
+        changes = [change for change in changes if change[0] not in held_back]
+        pending = {path: replace(entries[path], pending=version) for path, _, version in changes}
         copies = [path for path, present, version in changes if _needs_copy(present, version)]
-        # Caches of compiled code and templates are renewed only if their sources look newer.
-        keeps_times = not (copies and self.is_written((), set()))
         with self._volume.batch(len(changes)):
-            self._volume.stage(tree, copies, keeps_times=keeps_times)
+            # Caches of compiled code and templates are renewed only if their sources look newer.
+            self._volume.stage(tree, copies, keeps_times=not is_written)
             if pending:
                 self.record = replace(self.record, entries=entries | pending, image=rules.UNKNOWN)
                 project_file_record.write(self._record_path, self.record)
             for path, present, version in changes:
                 entries[path] = self._change(tree, path, entries[path], present, version)
+
+    def _parts_of_databases(
+        self, tree: ImageTree, entries: Mapping[str, Entry], changes: Iterable[tuple[str, str, str]]
+    ) -> set[str]:
+        """Return the paths of those `changes` that would alter a written database."""
+        databases = WrittenDatabases(self._volume, entries)
+        return {
+            path
+            for path, present, version in changes
+            if present != rules.digest_of(version) and not bytecode_caches.is_cache(path)
+            if databases.include(path, tree)
+        }
 
     def _change(self, tree: ImageTree, path: str, entry: Entry, present: str, wanted: str) -> Entry:
         """Change one path, unless a running task has done so meanwhile. Return its new entry."""
@@ -417,11 +460,6 @@ def _with_few_deleted(entries: dict[str, Entry]) -> dict[str, Entry]:
     deleted = [path for path, entry in entries.items() if not entry.settled]
     forgotten = set(deleted[:-_DELETED_MAX])
     return {path: entry for path, entry in entries.items() if path not in forgotten}
-
-
-def _database_of(path: str) -> str:
-    """Return the file to which `path` belongs. Beside another one, a journal would corrupt it."""
-    return re.sub(r"-(wal|shm|journal)$", "", path)
 
 
 def _as_written(versions: Mapping[str, str]) -> dict[str, Entry]:

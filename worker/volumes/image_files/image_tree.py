@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from worker.runtime import secure_join
 from worker.runtime import syscalls as sc
+from worker.volumes.image_files.file_kinds import HEAD_BYTES, FileKind, kind_of
 from worker.volumes.populate_from_image import open_image_root
 from worker.volumes.project_files import project_file_rules as rules
 
@@ -69,6 +70,12 @@ class ImageTree:
             return rules.link_digest(path, self.link_target(path))
         with self.open(path) as fd:
             return file_digest(fd)
+
+    def kind(self, path: str) -> FileKind:
+        if path not in self.stats or not stat.S_ISREG(self.stats[path].st_mode):
+            return FileKind.EMPTY
+        with self.open(path) as fd:
+            return kind_of(os.pread(fd, HEAD_BYTES, 0))
 
     def versions(self) -> dict[str, str]:
         """Return the version of each path, parents first."""

@@ -39,6 +39,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     mount_points: tuple[str, ...] | None = None
     conflicts: tuple[str, ...] = ()  # the files that both a task and a later image have changed
     added_since_conflict: tuple[str, ...] = ()  # paths that none of these files can refer to
+    held_back: tuple[str, ...] = ()  # the image's changes that a written database has not got
 
 
 def read(path: Path) -> Record:
