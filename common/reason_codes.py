@@ -38,6 +38,7 @@ class Reason(enum.StrEnum):
     VOLUME_IN_USE = enum.auto()
     AWAITING_DISK = enum.auto()  # its predecessor has filled the disk; only nodes of 0.6.0
     AWAITING_OWNER = enum.auto()  # it is a sidecar, and the container with its network is not up
+    AWAITING_FILES = enum.auto()  # its node starts it again, on other files
     AWAITING_PORT = enum.auto()
     NOT_LISTENING = enum.auto()  # AWAITING_PORT for too long
     AWAITING_RESPONSE = enum.auto()  # it answers with errors, unlike the tasks that run

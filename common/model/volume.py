@@ -268,10 +268,14 @@ def is_bind_record_name(name: str) -> bool:
     return ":" in name
 
 
+# Endings of the copies with the files of a task that has overlapped with another one
+SET_ASIDE = ".set-aside"
+FAILED_RELEASE = ".failed-release"
 # Copies that were set aside are removed with their volume. So only the very names that moves and
 # restores give count, and not a user's own `data.before-upgrade`.
 _SET_ASIDE = re.compile(
-    r"([^:]+?)\.(?:moved-to-.+|(?:before-(?:restore|undo)|set-aside)(?:-\d+)?|restored-[a-z0-9]{25})"
+    r"([^:]+?)\.(?:moved-to-.+|(?:before-(?:restore|undo)|set-aside)(?:-\d+)?|failed-release"
+    r"|restored-[a-z0-9]{25})"
 )
 
 

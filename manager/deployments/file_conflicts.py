@@ -19,7 +19,7 @@ from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.task import Task, TaskState
 from common.volumes.anonymous_volumes import EDIT_PREFIX, HELD_PREFIX
-from manager.deployments import volume_renewal
+from manager.deployments import set_aside_files, volume_renewal
 from manager.queries.stacks import stack_objects
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.view import View
@@ -99,6 +99,8 @@ def _image_file_warnings(view: View, service: Service) -> Iterator[str]:
             "belong to a database that a task has written. Keep data out of the image with "
             ".dockerignore, and other files out of the database's directory"
         )
+    for files in set_aside_files.of_service(view, service):
+        yield f"{service.spec.name} {files.text}"
 
 
 def _reported_paths(view: View, service: Service, prefix: str) -> str:

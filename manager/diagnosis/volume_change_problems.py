@@ -1,4 +1,4 @@
-"""Finds moves and restores of volumes that have failed, or that run without a task to show it."""
+"""Finds moves and restores that have failed or that no task shows, and files set aside."""
 
 import shlex
 from collections.abc import Iterator
@@ -10,6 +10,7 @@ from common.model.task import Task
 from common.model.volume_move_result import VolumeOutcome
 from common.protocol.problem import Problem
 from common.reason_codes import Reason
+from manager.deployments import set_aside_files
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.queries.nodes import hostname_or_id, replacement_node
 from manager.store.view import View
@@ -21,6 +22,8 @@ def volume_change_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     for outcome in filter(outcomes.is_unreported_failure, view.find(VolumeOutcome)):
         yield from _failed(view, outcome)
     for service in view.all(Service):
+        for files in set_aside_files.of_service(view, service):
+            yield Problem.for_service(service, files.text, files.remedy, severity="warning")
         if (stored := service.volume_move) is None:
             continue
         tasks = view.find(Task, service_id=service.id)

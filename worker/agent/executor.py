@@ -375,6 +375,7 @@ class EngineExecutor:
     async def start(self, task: Task) -> tuple[str, ...]:
         created = self._engine.find(self._must_find(task.id))
         await task_journals.keep_from_predecessors(self._engine, task, created)
+        created.must_restart = False
         kept_files: list[str] = []
         if not task.has_stale_dump:
             kept_files.extend(await inherited_files.take_over(self._engine, task, created))
@@ -709,6 +710,7 @@ def _seen(container: "Container") -> ObservedContainer:
         ),
         image_env=telling_variables(config.env or (), config.entrypoint, config.cmd),
         anonymous_volumes=inherited_files.reported_volumes(container),
+        must_restart=container.must_restart,
     )
 
 

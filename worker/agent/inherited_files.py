@@ -82,25 +82,42 @@ async def take_over(engine: "Engine", task: Task, container: Container) -> list[
     Return entries for `TaskStatus.kept_files`.
     """
     may_inherit = task.health_rule or task.resumes
-    if not may_inherit or task.job_iteration is not None or container.has_run:
+    if not may_inherit or task.job_iteration is not None:
         return []
+    prepare = _prepare_restart if container.has_run else _prepare_first_start
+    edits: list[str] = []
+    held_back: list[str] = []
+    for point in await prepare(engine, task, container):
+        edits += await _outdated_edits(engine, task, container, point)
+        paths = await engine.kept_volumes.held_back_files(point)
+        held_back += (f"{point.destination}/{path}" for path in paths)
+    return _report(EDIT_PREFIX, edits) + _report(HELD_PREFIX, held_back)
+
+
+async def _prepare_restart(engine: "Engine", task: Task, container: Container) -> list[MountPoint]:
+    """Return the volumes that follow the image."""
+    points = anonymous_points(container)
+    return [one for one in points if await engine.kept_volumes.prepare_restart(container, one)]
+
+
+async def _prepare_first_start(
+    engine: "Engine", task: Task, container: Container
+) -> list[MountPoint]:
+    """Return the volumes that follow the image."""
     config, spec = container.config, container_config.container_spec(task)
     image = ImageSettings(env=telling_variables(config.env or (), config.entrypoint, config.cmd))
     is_stateful = classify(task.service_annotations.labels, spec, image).is_stateful
     if is_stateful or task.resumes:
         await _take_own_files(engine, task, container)
-    edits: list[str] = []
-    held_back: list[str] = []
+    following = []
     for point in anonymous_points(container):
         if is_stateful or not _copies_image(container, point):
             await engine.kept_volumes.prepare(container, point, follows_image=False)
         # Any other volume was just created, and already has the files of this image.
         elif task.resumes or not point.anonymous:
             await _follow_image(engine, task, container, point)
-            edits += await _outdated_edits(engine, task, container, point)
-            paths = await engine.kept_volumes.held_back_files(point)
-            held_back += (f"{point.destination}/{path}" for path in paths)
-    return _report(EDIT_PREFIX, edits) + _report(HELD_PREFIX, held_back)
+            following.append(point)
+    return following
 
 
 def _report(prefix: str, paths: list[str]) -> list[str]:

@@ -60,7 +60,15 @@ log = logging.getLogger(__name__)
 
 TRIES = 4  # number of attempts at an operation that fails with Unavailable
 RETRY_S = 0.5  # seconds before a failed step is tried again; later waits may be longer
-_WAITS_TO_START = (Reason.VOLUME_IN_USE, Reason.AWAITING_DISK, Reason.AWAITING_OWNER)
+_STOPPED_TO_RESTART = (Reason.AWAITING_OWNER, Reason.AWAITING_FILES)
+_WAITS_TO_START = (Reason.VOLUME_IN_USE, Reason.AWAITING_DISK, *_STOPPED_TO_RESTART)
+_STEPS_TO_STOP = (
+    TaskStep.STOP,
+    TaskStep.STOP_UNHEALTHY,
+    TaskStep.STOP_SIDECAR,
+    TaskStep.STOP_FOR_FILES,
+    TaskStep.REMOVE,
+)
 _STEPS_TO_START = (TaskStep.PREPARE, TaskStep.REPORT_READY, TaskStep.START)
 
 
@@ -126,7 +134,7 @@ class TaskManager:
         # Whether the machine has rebooted since the container ran, or the task restarts without a
         # leader. The container is then started again.
         self._revive = revive or status.boot_id not in ("", boot_id)
-        self._revive |= status.reason is Reason.AWAITING_OWNER
+        self._revive |= status.reason in _STOPPED_TO_RESTART
         self._sidecars = sidecars or SidecarGate(executor)
         self._sidecars.add(self)
         self._is_starting = False
@@ -314,6 +322,8 @@ class TaskManager:
                 await self._stop()
             case TaskStep.STOP_SIDECAR:
                 await self._stop_sidecar(seen)
+            case TaskStep.STOP_FOR_FILES:
+                await self._stop_for_files(seen)
             case TaskStep.REPORT_SHUTDOWN:
                 await self._close_files()
                 reason = Reason.BUSY if self.status.reason is Reason.BUSY else Reason.NONE
@@ -381,6 +391,14 @@ class TaskManager:
             self._set_state(TaskState.FAILED, "", seen, err, Reason.OTHER)
         else:
             self._revive, self._listen_since, self._check_since = True, None, None
+
+    async def _stop_for_files(self, seen: ObservedContainer | None) -> None:
+        """Stop the container, so that it starts again on what its predecessor has written."""
+        # As for a sidecar, the state tells a restarted daemon that the task has not ended.
+        message = "restarting on the files of the last task"
+        self._set_state(TaskState.STARTING, message, seen, "", Reason.AWAITING_FILES)
+        await self._stop()
+        self._revive, self._listen_since, self._check_since = True, None, None
 
     async def _await_owner(self, blocker: str, seen: ObservedContainer | None) -> None:
         state = min(self.status.state, TaskState.STARTING)  # after a reboot, it is not up
@@ -686,7 +704,7 @@ class TaskManager:
         if step in _STEPS_TO_START and not self._sidecars.has_network(self.task):
             await self._news.wait()  # the end of its owner is no failure of a sidecar
             return
-        if step in (TaskStep.STOP, TaskStep.STOP_UNHEALTHY, TaskStep.STOP_SIDECAR, TaskStep.REMOVE):
+        if step in _STEPS_TO_STOP:
             log.warning("task %s: cannot %s: %s", self.task.id, step.value, text)
             await wait_for_event(self._news, RETRY_S)
             return

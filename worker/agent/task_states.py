@@ -39,6 +39,7 @@ class ObservedContainer(msgspec.Struct, frozen=True, kw_only=True):
     image_volumes: tuple[str, ...] = ()
     image_env: tuple[str, ...] = ()
     anonymous_volumes: dict[str, str] = {}
+    must_restart: bool = False  # it runs without files that its predecessor has written
 
     @property
     def is_live(self) -> bool:
@@ -71,6 +72,7 @@ class TaskStep(enum.Enum):
     STOP = "stop the container"
     STOP_UNHEALTHY = "stop the unhealthy container"
     STOP_SIDECAR = "stop the container that loses its network"
+    STOP_FOR_FILES = "stop the container that lacks the files of its predecessor"
     REPORT_SHUTDOWN = "report that the container was stopped"
     REPORT_EXITED = "report how the container ended"
     REPORT_MISSING = "report that the container is missing"
@@ -116,6 +118,8 @@ def next_step(
 def _after_start(state: TaskState, seen: ObservedContainer, revive: bool, moved: bool) -> TaskStep:
     if not seen.is_live:
         return TaskStep.START if seen.state == "created" or revive else TaskStep.REPORT_EXITED
+    if seen.must_restart:
+        return TaskStep.STOP_FOR_FILES
     if seen.health == "unhealthy":
         return TaskStep.STOP_UNHEALTHY
     if state is TaskState.RUNNING and moved:

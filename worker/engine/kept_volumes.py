@@ -12,15 +12,16 @@ from functools import partial
 
 from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Conflict, NotFound, ShoalError, describe_error
+from common.model.volume import FAILED_RELEASE, SET_ASIDE
 from common.volumes.anonymous_volumes import clean
 from worker.engine.container_table import ContainerTable
 from worker.engine.filesystem.placeholders import mount_targets
-from worker.engine.model.container import Container, MountPoint, mounted_volume_names
+from worker.engine.model.container import Container, MountPoint, mounted_volume_names, uses_volume
 from worker.engine.model.protocols import Images
 from worker.volumes.api_json import ANONYMOUS, LOCAL
 from worker.volumes.image_files.image_file_sync import ImageFiles
 from worker.volumes.image_files.image_tree import ImagePath
-from worker.volumes.image_files.split_volume import SplitVolume
+from worker.volumes.image_files.split_volume import Leftover, SplitVolume
 from worker.volumes.volume_service import VolumeService
 
 # For a volume without a record, at most this many other images are searched for its origin.
@@ -61,14 +62,31 @@ class KeptVolumes:
         if not self._is_plain(point):
             return
         self._starting.discard((container.id, point.name))  # if its last attempt has failed
-        targets = _targets_within([container], point.name)
-        async with self._open(point) as files:
+        async with self._open_for_start(point) as files:
             self._starting.add((container.id, point.name))
             await run_in_thread_shielded(files.note_following, follows_image)
             if follows_image:
                 files = await self._spare_running(files, container, point)
-            await self._update(files, container, point)
-            await run_in_thread_shielded(files.note_mount_points, targets)
+            await self._make_ready(files, container, point)
+
+    async def prepare_restart(self, container: Container, point: MountPoint) -> bool:
+        """Like `prepare`, if `container` has run before. Say whether the volume follows images."""
+        if not self._is_plain(point):
+            return False
+        async with self._open_for_start(point) as files:
+            created_at = container.record.created_at
+            is_latest = all(u.record.created_at < created_at for u in self._active_users(point))
+            if is_latest and files.record.follows_image:
+                await self._make_ready(files, container, point)
+            return files.record.follows_image
+
+    async def _make_ready(self, files: ImageFiles, container: Container, point: MountPoint) -> None:
+        await self._update(files, container, point)
+        is_alone = all(user is container for user in self._active_users(point))
+        if is_alone and files.record.follows_image:
+            await run_in_thread_shielded(files.drop_pid_files)
+        targets = _targets_within([container], point.name)
+        await run_in_thread_shielded(files.note_mount_points, targets)
 
     async def note_serving(self, container: Container, point: MountPoint) -> None:
         """Let what `container` has written beside an older task count. Raises ShoalError."""
@@ -129,14 +147,17 @@ class KeptVolumes:
 
     async def _create_aside(self, point: MountPoint) -> str:
         endings = itertools.chain([""], (f"-{number}" for number in itertools.count(2)))
-        names = (f"{point.name}.set-aside{ending}" for ending in endings)
+        names = (f"{point.name}{SET_ASIDE}{ending}" for ending in endings)
         name = next(name for name in names if not self._volumes.has(name))
+        await self._create_beside(point, name)
+        return name
+
+    async def _create_beside(self, point: MountPoint, name: str) -> None:
         volume = self._volumes.get_record(point.name)
         labels = dict(volume.labels if volume else {})
         labels.pop(ANONYMOUS, None)
         await self._volumes.create(name, driver=LOCAL, labels=labels)
         await self._volumes.protect_from_prune(name)
-        return name
 
     @contextlib.asynccontextmanager
     async def _open(self, point: MountPoint) -> AsyncIterator[ImageFiles]:
@@ -148,14 +169,47 @@ class KeptVolumes:
                 reason = describe_error(error)
                 raise ShoalError(f"cannot prepare volume {point.name}: {reason}") from error
 
+    @contextlib.asynccontextmanager
+    async def _open_for_start(self, point: MountPoint) -> AsyncIterator[ImageFiles]:
+        """Wait for a container that has to restart, because its directory is about to go."""
+        while True:
+            async with self._open(point) as files:
+                leaving = next(filter(_is_leaving, self._users(point)), None)
+                if leaving is None:
+                    yield files
+                    return
+            await leaving.wait_until(lambda user: not _is_leaving(user))
+
     async def _join(self, point: MountPoint) -> None:
         split = SplitVolume(self._volumes.path(point.name))
         users = self._active_users(point)
         mounted = _targets_within(users, point.name)
-        if not await run_in_thread_shielded(split.join, {user.id for user in users}, mounted):
-            name = await self._create_aside(point)
-            await run_in_thread_shielded(split.give_away, self._volumes.path(name))
-            log.warning("what an ended task has written beside another one is in volume %s", name)
+        may_restart = len(users) == 1 and self._is_successor(users[0], point)
+        join = partial(split.join, may_restart=may_restart)
+        match await run_in_thread_shielded(join, {user.id for user in users}, mounted):
+            case Leftover.AWAITS_RESTART:
+                users[0].must_restart = True
+                users[0].wake_waiters()
+            case Leftover.DATA:
+                name = await self._create_aside(point)
+                await run_in_thread_shielded(split.give_away, self._volumes.path(name))
+                log.warning("what a task has written beside another one is in volume %s", name)
+            case Leftover.FAILED_ATTEMPT:
+                await self._keep_attempt(split, point)
+
+    def _is_successor(self, container: Container, point: MountPoint) -> bool:
+        """Say whether `container` has replaced a task of its service. A job must not run twice."""
+        others = {service_id(user) for user in self._users(point) if user is not container}
+        return container.must_restart or service_id(container) in others - {""}
+
+    async def _keep_attempt(self, split: SplitVolume, point: MountPoint) -> None:
+        """A release may crash for days, so only its last attempt stays, or the one being read."""
+        name = point.name + FAILED_RELEASE
+        await self._create_beside(point, name)
+        async with self._volumes.lock(name):
+            is_read = any(c.has_process and uses_volume(c.record, name) for c in self._containers)
+            earlier = None if is_read else self._volumes.path(name)
+            await run_in_thread_shielded(split.replace_attempt, earlier)
 
     async def _is_written(self, files: ImageFiles, container: Container, point: MountPoint) -> bool:
         await self._find_origin(files, container, point)
@@ -254,6 +308,10 @@ class KeptVolumes:
 
 def service_id(container: Container) -> str:
     return (container.config.labels or {}).get(_SERVICE_ID, "")
+
+
+def _is_leaving(container: Container) -> bool:
+    return container.must_restart and container.has_process
 
 
 def _targets_within(containers: Iterable[Container], volume: str) -> set[str]:

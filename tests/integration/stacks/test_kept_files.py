@@ -177,9 +177,10 @@ def test_code_in_an_images_volume_is_that_of_each_release(shell):
     shell.run("shoal stack rm --volumes pages")
 
 
-# It notes each page that it sees, and first writes to its volume when it is stopped.
+# It notes each page that it sees, saves that when it is stopped, and loads it at its start.
 PAGE_SCRIPT = """
 grep -q broken /www/page && echo 1 >/www/pid && sleep 3 && exit 1
+cat /www/seen >/loaded
 trap 'sort -u /seen >/www/seen; exit' TERM
 while true; do cat /www/page >>/seen; sleep 0.1; done
 """
@@ -203,7 +204,11 @@ def test_an_old_task_sees_no_later_release_and_its_first_write_is_kept(shell):
     for release, code in (("one", 0), ("broken", 1), ("two", 0)):
         shell.run(f"cd docs; echo {release} >page; {DEPLOY} docs", code)
     in_task = "shoal service exec docs_web"
-    wait_until(lambda: "seen" in shell.run(f"{in_task} ls /www"), "the write is there", 30)
-    assert shell.run(f"{in_task} cat /www/page /www/seen").split() == ["two", "one"]
+    wait_until(
+        lambda: shell.run(f"{in_task} cat /www/page /loaded; true").split() == ["two", "one"],
+        "the new task has loaded what the old one has saved",
+        60,
+    )
+    assert "docs_web-www.set-aside" in shell.run("shoal why docs_web; true")
     assert "pid" not in shell.run(f"{in_task} ls /www")
     shell.run("shoal stack rm --volumes docs")

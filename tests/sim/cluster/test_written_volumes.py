@@ -285,8 +285,8 @@ def push_writer(cluster, name, **behaviour):
     cluster.registry.push(name, program, volumes=("/data",))
 
 
-def set_aside_texts(cluster):
-    files = cluster["w1"].config.state_dir.glob("volumes/*.set-aside*/_data/pid")
+def failed_release_texts(cluster):
+    files = cluster["w1"].config.state_dir.glob("volumes/*.failed-release/_data/pid")
     return [path.read_text() for path in files]
 
 
@@ -304,7 +304,7 @@ async def test_the_writes_of_a_task_that_never_serves_stop_no_other(is_overtaken
         await cluster.until(lambda: not old.is_up)
         [new] = [one for one in cluster.running("s_app") if one.is_up]
         assert new.read("/data/pid") == "app:good"
-        assert set_aside_texts(cluster) == ["app:bad"]
+        assert failed_release_texts(cluster) == ["app:bad"]
         await asyncio.sleep(3)
         assert not cluster.view().find(Service, name="s_app")[0].anonymous_volumes[0].is_unwritten
 

@@ -149,6 +149,7 @@ class Container:
         self.exits = 0  # number of times that the container has ended since this daemon started
         self.backup_pauses = 0  # number of times that a backup has begun to freeze it
         self.restarted_by_user = False  # true during `docker restart`, from the stop to the start
+        self.must_restart = False  # it runs without files that its predecessor has written
         self.removed = False
         self.lock = asyncio.Lock()  # held while the container is started, changed or removed
         self.saving = asyncio.Lock()

@@ -4,7 +4,6 @@ Only the paths of images are looked at, so uploads cost no time. Each change is 
 before it is made, so after a crash the next call finds out what has happened.
 """
 
-import itertools
 import logging
 import os
 import posixpath
@@ -14,7 +13,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from worker.volumes.image_files import bytecode_caches
+from worker.volumes.image_files import bytecode_caches, pid_files
 from worker.volumes.image_files.file_kinds import FileKind
 from worker.volumes.image_files.image_file_access import ImageFileAccess
 from worker.volumes.image_files.image_tree import (
@@ -153,12 +152,15 @@ class ImageFiles:
                         info = child.stat(follow_symlinks=False)
                         is_directory = stat.S_ISDIR(info.st_mode)
                         is_shoals = path in mount_points and (is_directory or not info.st_size)
-                        if not (is_shoals or self._is_unchanged(path, info, entries, checked)):
+                        is_no_data = is_shoals or pid_files.is_pid_file(path, info)
+                        if not (is_no_data or self._is_unchanged(path, info, entries, checked)):
                             yield path
                         unseen.discard(path)
                         if is_directory:
                             directories.append(path)
-        yield from sorted(itertools.filterfalse(bytecode_caches.is_cache, unseen), reverse=True)
+        for path in sorted(unseen, reverse=True):
+            if not (bytecode_caches.is_cache(path) or path.endswith(pid_files.ENDING)):
+                yield path
 
     def _is_unchanged(
         self, path: str, info: os.stat_result, entries: Mapping[str, Entry], checked: set[int]
@@ -234,6 +236,10 @@ class ImageFiles:
         if stat.S_ISDIR(info.st_mode):
             return self._volume.digest(path) == rules.DIRECTORY
         return present != rules.DIRECTORY and self._volume.link_from(other, path, present)
+
+    def drop_pid_files(self) -> None:
+        """Delete the PID files of tasks, none of which may run on the volume."""
+        pid_files.drop(self._volume, self.record.entries)
 
     def drop_mount_points(self, earlier: Collection[str], mounted: Collection[str]) -> None:
         """Delete the mount points that Shoal has created, unless they are `mounted` or filled.
@@ -313,7 +319,7 @@ class ImageFiles:
         if not entry.settled or bytecode_caches.is_cache(path):
             return False
         info = self._volume.info(path)
-        if info is None or not stat.S_ISREG(info.st_mode):
+        if info is None or not stat.S_ISREG(info.st_mode) or pid_files.is_pid_file(path, info):
             return False
         if self._volume.kind(path) not in (FileKind.TEXT, FileKind.EMPTY):
             return False

@@ -10,6 +10,7 @@ volumes/NAME/split/INODE.json  the record of that directory, during an exchange
 """
 
 import contextlib
+import enum
 from collections.abc import Collection
 from pathlib import Path
 
@@ -21,6 +22,15 @@ from worker.volumes.image_files.image_file_sync import ImageFiles
 from worker.volumes.image_files.image_tree import ImagePath
 from worker.volumes.populate_from_image import copy_up
 from worker.volumes.project_files.project_file_record import FILE_NAME
+
+
+class Leftover(enum.Enum):
+    """What the other directory has after `join`."""
+
+    NOTHING = enum.auto()  # it is gone, or still in use
+    AWAITS_RESTART = enum.auto()  # the old task's files, on which the new one has to start again
+    DATA = enum.auto()  # files that the volume could not take: call `give_away`
+    FAILED_ATTEMPT = enum.auto()  # those of a task that never served: call `replace_attempt`
 
 
 class SplitVolume:
@@ -59,36 +69,77 @@ class SplitVolume:
     def is_untried(self) -> bool:
         return self._untried.exists()
 
-    def join(self, running: set[str], mounted: Collection[str]) -> bool:
-        """Keep only the directory of the `running` containers, with what was written to both.
+    def join(
+        self, running: set[str], mounted: Collection[str], *, may_restart: bool = False
+    ) -> Leftover:
+        """Keep only one directory, unless the `running` containers use both. Safe to repeat.
 
-        Nothing changes while both are in use. Return False if both have written to the same path,
-        or a task has written and ended without serving: then call `give_away`. Safe to repeat.
+        A program may have read its files at its start. So with `may_restart`, what the old task
+        has written is not added to the directory of the new one, which has to stop first.
         """
         if not self._directory.exists():
-            return True
+            return Leftover.NOTHING
         if self._owners.exists() and self.other.exists():
             self._put_records_back()
             inode, *owners = self._owners.read_text().split()
             old_runs = not running.isdisjoint(owners)
-            if old_runs and running.difference(owners):
-                return True
-            if running and old_runs != (inode == _inode(self._data)):
-                self._exchange()
-            ended = ImageFiles(self.other)
-            if old_runs and self.is_untried():
-                if ended.is_written((), set()):
-                    return False
-            elif not ImageFiles(self._data).take_writes(ended, mounted):
-                return False
+            is_new_in_place = inode != _inode(self._data)
+            if is_new_in_place and old_runs and running.difference(owners):
+                return Leftover.NOTHING
+            if is_new_in_place and running and not old_runs:
+                leftover = self._leave_to_new(inode, mounted, may_restart=may_restart)
+            elif not is_new_in_place or old_runs or self._is_other_written():
+                if is_new_in_place:
+                    self._exchange()
+                leftover = self._leave_to_old(mounted, old_runs=old_runs)
+            else:
+                leftover = Leftover.NOTHING
+            if leftover is not Leftover.NOTHING:
+                return leftover
         self._remove()
-        return True
+        return Leftover.NOTHING
+
+    def _leave_to_new(self, inode: str, mounted: Collection[str], *, may_restart: bool) -> Leftover:
+        if not may_restart:
+            return self._take_other_writes(mounted)
+        if not self._is_other_written():
+            return Leftover.NOTHING
+        if self._owners.read_text() != inode:
+            # If an old container starts again, it mounts the new directory.
+            atomic_files.replace(self._owners, inode.encode())
+        return Leftover.AWAITS_RESTART
+
+    def _leave_to_old(self, mounted: Collection[str], *, old_runs: bool) -> Leftover:
+        if old_runs and not self.is_untried():
+            return self._take_other_writes(mounted)
+        if not self._is_other_written():
+            return Leftover.NOTHING
+        return Leftover.FAILED_ATTEMPT if old_runs else Leftover.DATA
+
+    def _is_other_written(self) -> bool:
+        return ImageFiles(self.other).is_written((), set())
+
+    def _take_other_writes(self, mounted: Collection[str]) -> Leftover:
+        has_all = ImageFiles(self._data).take_writes(ImageFiles(self.other), mounted)
+        return Leftover.NOTHING if has_all else Leftover.DATA
 
     def give_away(self, empty: Path) -> None:
         """End the split, and put the other directory in the place of the directory `empty`."""
         self.other.rename(empty)
         atomic_files.sync_directory(empty.parent)
         self._remove()
+
+    def replace_attempt(self, earlier: Path | None) -> None:
+        """Like `give_away`, but delete the files in `earlier`. None: delete the other directory."""
+        if earlier is None:
+            self._remove()
+            return
+        for child in earlier.iterdir():
+            if child.is_dir() and not child.is_symlink():
+                remove_tree(child)
+            else:
+                child.unlink()
+        self.give_away(earlier)
 
     def has_other_writes(self, targets: Collection[str], checked: set[int]) -> bool:
         return self._owners.exists() and ImageFiles(self.other).is_written(targets, checked)

@@ -13,7 +13,7 @@ from common.disk import atomic_files
 from worker.volumes.image_files import image_tree
 from worker.volumes.image_files.image_file_sync import ImageFiles, populate
 from worker.volumes.image_files.image_tree import ImagePath
-from worker.volumes.image_files.split_volume import SplitVolume
+from worker.volumes.image_files.split_volume import Leftover, SplitVolume
 from worker.volumes.populate_from_image import copy_up
 from worker.volumes.project_files import project_file_record
 
@@ -165,10 +165,10 @@ def test_the_old_task_keeps_its_directory_after_a_crash_in_a_split(data, two):
         with contextlib.suppress(Crash), crash_after(steps):
             SplitVolume(data).split(two, ["old"])
             break
-        assert SplitVolume(data).join({"old"}, ())
+        assert SplitVolume(data).join({"old"}, ()) is Leftover.NOTHING
         assert os.path.samestat(data.stat(), mounted)
         assert (read(data), is_written(data)) == (ONE, False), steps
-    assert SplitVolume(data).join({"old", "new"}, ())
+    assert SplitVolume(data).join({"old", "new"}, ()) is Leftover.NOTHING
     assert (read(data), read(SplitVolume(data).other)) == (TWO, ONE)
 
 
@@ -189,7 +189,7 @@ def test_the_writes_of_both_tasks_are_joined_also_after_a_crash(
         with contextlib.suppress(Crash), crash_after(steps):
             volume.join({survivor}, ())
             break
-        assert volume.join({survivor}, ())
+        assert volume.join({survivor}, ()) is Leftover.NOTHING
         assert read(data) == wanted, steps
         assert (data / "old").stat().st_mode == (data / "uploads").stat().st_mode
     assert (read(data), volume.other.exists()) == (wanted, False)
@@ -201,10 +201,47 @@ def test_a_database_that_both_tasks_have_begun_is_set_aside_with_its_journal(tmp
     by_old = {"db": "old", "db-wal": "rows", "upload": "u"}
     write(volume.other, by_old)
     write(data, {"db": "new"})
-    assert not volume.join({"new"}, ())
+    assert volume.join({"new"}, ()) is Leftover.DATA
     volume.give_away(tmp_path / "aside")
     assert read(data) == TWO | {"db": "new", "upload": "u"}
     assert read(tmp_path / "aside") == ONE | by_old
+
+
+def test_the_last_write_of_the_old_task_wins_also_after_a_crash(tmp_path, one, two):
+    for steps in itertools.count():
+        data = make_volume(tmp_path / str(steps), one)
+        volume = SplitVolume(data)
+        volume.split(two, ["old"])
+        write(volume.other, {"state": "order"})
+        write(data, {"state": "empty"})
+        assert volume.join({"new"}, (), may_restart=True) is Leftover.AWAITS_RESTART
+        assert read(data)["state"] == "empty"
+        has_crashed = True
+        with contextlib.suppress(Crash), crash_after(steps):
+            volume.join(set(), ())
+            has_crashed = False
+        assert volume.join(set(), ()) is Leftover.DATA
+        volume.give_away(data.with_name("aside"))
+        ImageFiles(data).follow(two)
+        assert read(data) == TWO | {"state": "order"}, steps
+        assert read(data.with_name("aside")) == TWO | {"state": "empty"}
+        if not has_crashed:
+            break
+    assert steps > 3
+
+
+def test_a_pid_file_is_no_write_and_is_deleted_unless_it_is_the_images(tmp_path):
+    shipped = {"example.pid": "1", "tmp/server.pid": "2"}
+    data = make_volume(tmp_path / "volume", make_image(tmp_path / "image", shipped))
+    write(data, {"app.pid": "7", "tmp/server.pid": "8"})
+    assert (is_written(data), ImageFiles(data).edited_texts()) == (False, [])
+    ImageFiles(data).drop_pid_files()
+    assert (read(data), is_written(data)) == ({"example.pid": "1"}, False)
+
+    data_files = {"plant.pid": "diagram" * 100, "app.log": "1", "run/pid": "1"}
+    write(data, data_files | {"run/pids/worker.pid": "9"})
+    ImageFiles(data).drop_pid_files()
+    assert read(data) == data_files | {"example.pid": "1"}
 
 
 def test_a_mode_that_a_task_has_set_stays(data, two):

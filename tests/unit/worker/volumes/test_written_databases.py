@@ -19,7 +19,7 @@ from tests.unit.worker.volumes.test_image_files import (
 )
 from worker.volumes.image_files.file_kinds import HEAD_BYTES, FileKind, kind_of
 from worker.volumes.image_files.image_file_sync import ImageFiles
-from worker.volumes.image_files.split_volume import SplitVolume
+from worker.volumes.image_files.split_volume import Leftover, SplitVolume
 from worker.volumes.project_files import project_file_record
 
 PROGRAM = Path(sys.executable).read_bytes()[:HEAD_BYTES]
@@ -161,7 +161,7 @@ def test_the_database_of_an_ended_task_is_taken_whole_or_not_at_all(tmp_path, se
     volume.split(image_with(tmp_path / "2"), ["old"])
     written = {"db/CURRENT": b"5", "db/5.log": b"\0orders"}
     write(data, written)
-    assert volume.join({"old"}, ()) == (not seed)
+    assert volume.join({"old"}, ()) is (Leftover.DATA if seed else Leftover.NOTHING)
     assert read(data) == (seed or written)
 
 

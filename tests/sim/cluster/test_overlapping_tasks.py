@@ -1,0 +1,168 @@
+"""Tests what becomes of the files that two tasks write while one replaces the other."""
+
+import asyncio
+import contextlib
+import itertools
+
+import pytest
+
+from tests.sim.cluster.steps import crash, deploy
+from tests.support.cluster.cluster import simulated_cluster
+from tests.support.cluster.queries import only_process
+from tests.support.cluster.registry import Program
+from tests.support.cluster.shim import Process
+
+ROUTE = {"shoal.route": "a.example.com:80"}
+
+
+def app(cluster):
+    return only_process(cluster, "s_app")
+
+
+async def release(cluster, image, flags="", *, code=0, labels=ROUTE, **settings):
+    service = {"image": image, "deploy": {"labels": labels, **settings}}
+    return await deploy(cluster, f"{flags} s", {"app": service}, code=code)
+
+
+def copies(cluster, name):
+    """Return the text of the file `name` in each volume that was set aside."""
+    files = cluster["m1"].config.state_dir.glob(f"volumes/s_app-data.*/_data/{name}")
+    return {path.parent.parent.suffix: path.read_text() for path in files}
+
+
+@contextlib.asynccontextmanager
+async def shop(monkeypatch, *, stop_s=1, saves_to="/data/orders"):
+    """Its tasks load their orders at the start, and save them just before they end."""
+    starts = []
+
+    def load(process):
+        starts.append(process.image)
+        process.orders = process.read(saves_to) if process.path(saves_to).exists() else ""
+
+    def save_and_exit(process, code, *, real=Process.exit, **how):
+        if process.is_running and process.is_stopping and process.service == "s_app":
+            process.write(saves_to, process.orders)
+        real(process, code, **how)
+
+    monkeypatch.setattr(Process, "exit", save_and_exit)
+    async with simulated_cluster() as cluster:
+        program = Program(boot_s=2, stop_s=stop_s, on_start=load)
+        for number in "123":
+            files = {"/data/page": number}
+            cluster.registry.push(f"shop:{number}", program, volumes=("/data",), files=files)
+        await release(cluster, "shop:1")
+        app(cluster).orders = "first"
+        yield cluster, starts
+
+
+@pytest.mark.parametrize("stop_s", [0, 9])
+async def test_the_new_task_restarts_once_on_what_the_old_one_saves(monkeypatch, stop_s):
+    async with shop(monkeypatch, stop_s=stop_s) as (cluster, starts):
+        await release(cluster, "shop:2")
+        await asyncio.sleep(30)
+        assert app(cluster).is_up
+        assert (app(cluster).orders, app(cluster).read("/data/page")) == ("first", "2")
+        assert "s_app-data.set-aside" in (await cluster.attempt("why s_app")).output
+        assert "s_app-data.set-aside on m1" in await release(cluster, "shop:3")
+        assert app(cluster).orders == "first"
+        assert starts == ["shop:1", "shop:2", "shop:2", "shop:3"]
+        assert copies(cluster, "orders") == {".set-aside": ""}
+
+
+@pytest.mark.parametrize("pause_s", [0, 4, 8, 12])
+async def test_a_release_right_after_the_first_loses_nothing(monkeypatch, pause_s):
+    async with shop(monkeypatch, stop_s=7) as (cluster, _):
+        await release(cluster, "shop:2")
+        await asyncio.sleep(pause_s)
+        await release(cluster, "shop:3")
+        await asyncio.sleep(40)
+        assert (app(cluster).orders, app(cluster).read("/data/page")) == ("first", "3")
+        assert app(cluster).read("/data/orders") == "first"
+
+
+@pytest.mark.parametrize("fault", ["kill_daemon", "power_off"])
+@pytest.mark.parametrize("stopping", ["shop:1", "shop:2"])
+async def test_a_fault_during_the_restart_loses_nothing(monkeypatch, fault, stopping):
+    async with shop(monkeypatch, stop_s=5) as (cluster, _):
+        await cluster.shoal("service update -d --image shop:2 s_app")
+        await cluster.until(
+            lambda: any(one.is_stopping and one.image == stopping for one in cluster.running())
+        )
+        if fault == "power_off" and stopping == "shop:1":  # it has saved, but not ended
+            [old] = [one for one in cluster.running("s_app") if one.is_stopping]
+            old.write("/data/orders", old.orders)
+        getattr(cluster["m1"], fault)()
+        await asyncio.sleep(10)
+        await cluster["m1"].start()
+        await asyncio.sleep(40)
+        assert (app(cluster).orders, app(cluster).read("/data/page")) == ("first", "2")
+
+
+async def test_a_pid_file_restarts_nothing(monkeypatch):
+    async with shop(monkeypatch, saves_to="/data/server.pid") as (cluster, starts):
+        old = app(cluster)
+        await release(cluster, "shop:2")
+        await asyncio.sleep(10)
+        assert starts == ["shop:1", "shop:2"]
+        assert old.ended_s >= app(cluster).started_s + 2
+        assert not app(cluster).path("/data/server.pid").exists()
+
+
+async def test_the_attempts_of_a_failed_release_share_one_volume():
+    attempts = itertools.count(1)
+
+    def write_log(process):
+        process.write("/data/app.log", str(next(attempts)))
+        process.write(f"/data/{process.task_id}/lock", "")
+
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("app:1", volumes=("/data",))
+        broken = Program(boot_s=9, exits_after_s=1, exit_code=1, on_start=write_log)
+        cluster.registry.push("app:2", broken, volumes=("/data",))
+        await release(cluster, "app:1")
+        old = app(cluster)
+        await cluster.shoal("volume create s_app-data.set-aside")
+        volumes = cluster["m1"].config.state_dir / "volumes"
+        (volumes / "s_app-data.set-aside/_data/app.log").write_text("real")
+
+        assert "s_app-data.failed-release on m1" in await release(cluster, "app:2", code=1)
+        await asyncio.sleep(60)
+        assert "s_app-data.failed-release" in (await cluster.attempt("why s_app")).output
+        await cluster.shoal("stack rollback s")
+        last = next(attempts) - 1
+        assert last > 5
+        assert copies(cluster, "app.log") == {".set-aside": "real", ".failed-release": str(last)}
+        assert len(list(volumes.glob("*/_data/*/lock"))) == 1
+        assert app(cluster) is old
+        assert not old.path("/data/app.log").exists()
+
+        await cluster.shoal("volume rm --node m1 s_app-data.failed-release")
+        assert "failed-release" not in (await cluster.attempt("why s_app")).output
+        await release(cluster, "app:2", code=1)
+        await cluster.shoal("stack rm --volumes s")
+        assert not list(volumes.glob("*.failed-release"))
+
+
+@pytest.mark.parametrize("is_stateful", [False, True])
+async def test_a_stale_pid_file_is_deleted_except_for_a_stateful_service(is_stateful):
+    found = []
+
+    def note_pid(process):
+        found.append(process.path("/data/tmp/server.pid").exists())
+        process.write("/data/tmp/server.pid", "1")
+
+    labels = {"shoal.stateful": "on" if is_stateful else "off"}
+    async with simulated_cluster() as cluster:
+        for image in ("app:1", "app:2"):
+            cluster.registry.push(image, Program(on_start=note_pid), volumes=("/data",))
+        await release(cluster, "app:1", labels=labels)
+        await crash(cluster, app(cluster))
+        await release(cluster, "app:2", labels=labels)
+        cluster["m1"].power_off()
+        await cluster["m1"].start()
+        await cluster.until(lambda: len(found) == 4)
+        assert found == [False, *[is_stateful] * 3]
+
+        if not is_stateful:  # the file of a task that still runs stays
+            await release(cluster, "app:1", labels=labels, update_config={"order": "start-first"})
+            assert found[-1]

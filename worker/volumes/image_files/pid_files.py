@@ -1,0 +1,57 @@
+"""Recognizes and deletes the PID files of tasks, which are no data.
+
+Many servers refuse to start beside one, and in a new container its number means another process.
+"""
+
+import collections
+import itertools
+import os
+import stat
+from collections.abc import Iterator, Mapping
+
+from worker.volumes.image_files.image_file_access import ImageFileAccess
+from worker.volumes.project_files import project_file_rules as rules
+from worker.volumes.project_files.project_file_record import Entry
+
+ENDING = ".pid"
+_BYTES_MAX = 256  # a larger file is a document with the same ending, such as a piping diagram
+# Of the directories that tasks have created, only so many names are read, as uploads cost no time.
+_NAMES_MAX, _NAMES_EACH_MAX = 10_000, 500
+
+
+def is_pid_file(path: str, info: os.stat_result) -> bool:
+    return path.endswith(ENDING) and stat.S_ISREG(info.st_mode) and info.st_size <= _BYTES_MAX
+
+
+def drop(volume: ImageFileAccess, entries: Mapping[str, Entry]) -> None:
+    """Delete the PID files that tasks have written. Call it in a thread, while none runs."""
+    for path in list(_candidates(volume, entries)):
+        info = volume.info(path)
+        if info is not None and is_pid_file(path, info):
+            entry = entries.get(path, Entry())
+            present = volume.digest_among(path, [entry.settled])
+            if not rules.is_as_written(entry, present):
+                volume.delete(path, present)
+    volume.sync_changes()
+
+
+def _candidates(volume: ImageFileAccess, entries: Mapping[str, Entry]) -> Iterator[str]:
+    """Yield the paths with the ending, the outermost first."""
+    directories = collections.deque([""])
+    names_left = _NAMES_MAX
+    while directories:
+        directory = directories.popleft()
+        is_images = not directory or directory in entries
+        if not (is_images or names_left):
+            continue
+        with volume.open(directory, stat.S_IFDIR) as fd:
+            if fd is None:
+                continue
+            with os.scandir(fd) as children:
+                limit = None if is_images else min(names_left, _NAMES_EACH_MAX)
+                for child in itertools.islice(children, limit):
+                    names_left -= not is_images
+                    if child.is_dir(follow_symlinks=False):
+                        directories.append(rules.join(directory, child.name))
+                    elif child.name.endswith(ENDING):
+                        yield rules.join(directory, child.name)
