@@ -1,35 +1,29 @@
-"""Says from the header of a dump which versions of Redis and Valkey can read it. Does no I/O."""
+"""Says from its last words whether Redis or Valkey has refused a dump's format. Does no I/O."""
 
 import re
-from collections.abc import Iterable
-
-from common.volumes.redis_persistence import tag_version
 
 HEADER_BYTES = 64
-# The format's number, and the first auxiliary field, which has the version of the writer
-_HEADER = re.compile(rb"(?:REDIS|VALKEY)(\d{3,4})\xfa.(redis|valkey)-ver.(\d+)\.(\d+)", re.DOTALL)
-_VARIABLE = re.compile(r"(REDIS|VALKEY)_(?:VERSION=|DOWNLOAD_URL=.*[/-])(\d+)\.(\d+)")
-# The newest format that each version reads
-_FORMATS = {"redis": {(5, 0): 9, (7, 0): 10, (7, 2): 11, (7, 4): 12}, "valkey": {(7, 2): 11}}
+# The format's name and number, and the first auxiliary field, which names the writer
+_HEADER = re.compile(rb"(REDIS|VALKEY)(\d{3,4})(?:\xfa.(redis|valkey)-ver)?", re.DOTALL)
+_UNKNOWN_NUMBER = re.compile(rb"Can't handle RDB format version (\d{1,4})\b")
+# A server from before Valkey 9 does not know that name, and takes such a file for a damaged one.
+_UNKNOWN_NAME = re.compile(
+    rb"Wrong signature trying to load DB"
+    rb"|Bad file format reading the append only file \S+\.base\.rdb"
+)
 
 
-def is_too_new(header: bytes, image: str, image_env: Iterable[str]) -> bool:
-    """Say whether a later version than that of `image` has written a dump, in a later format."""
+def is_refused(header: bytes, log: bytes) -> bool:
+    """Say whether the server that has ended with `log` cannot read the format of a dump."""
     dump = _HEADER.match(header)
-    program, version = tag_version(image)
-    for stated in filter(None, map(_VARIABLE.match, image_env)):
-        program, version = stated[1].lower(), (int(stated[2]), int(stated[3]))
-    if dump is None or not program:
+    if dump is None:
         return False
-    if any(since <= version and int(dump[1]) <= most for since, most in _FORMATS[program].items()):
-        return False
-    writer = int(dump[3]), int(dump[4])
-    if dump[2].decode() != program:
+    if int(dump[2]) in map(int, _UNKNOWN_NUMBER.findall(log)):
         return True
-    return writer[: len(version)] > version
+    return dump[1] == b"VALKEY" and _UNKNOWN_NAME.search(log) is not None
 
 
 def writing_program(header: bytes) -> str:
     """Return "redis" or "valkey", or "" if this is not the header of a dump."""
     dump = _HEADER.match(header)
-    return dump[2].decode() if dump else ""
+    return (dump[3] or dump[1]).decode().lower() if dump else ""

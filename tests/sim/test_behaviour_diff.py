@@ -5,6 +5,7 @@ import functools
 import re
 
 import pytest
+from msgspec.structs import replace
 
 from common.errors import Conflict
 from common.reason_codes import NO_CAUSE
@@ -16,6 +17,7 @@ from tests.support.ci_sample import first_in_ci
 from tests.support.finders.cluster_finder.generator import generate
 from tests.support.paths import ROOT
 from tests.support.scenarios.text_format import parse, to_text
+from worker.agent import redis_dumps
 
 STORY = parse("""machines m1 w1
 file compose.yaml
@@ -72,8 +74,12 @@ def rename_kept_volumes(patch):
 
 
 def set_each_dump_aside(patch):
-    patch.setattr("worker.agent.redis_dumps.writing_program", lambda _: "redis")  # of any text
-    patch.setattr("worker.agent.redis_dumps.is_too_new", lambda *_: True)
+    set_aside = redis_dumps.set_aside_stale
+
+    def as_stale(engine, task, container):
+        return set_aside(engine, replace(task, has_stale_dump=True), container)
+
+    patch.setattr(redis_dumps, "set_aside_stale", as_stale)
 
 
 def force_each_update(patch):

@@ -157,6 +157,10 @@ class Executor(Protocol):
         """Count what the task has written beside its predecessor as data. Never raises."""
         ...
 
+    async def set_aside_refused(self, task: Task) -> bool:
+        """Say whether the task has ended on a file that is now out of its way. Never raises."""
+        ...
+
     async def keep_journals(self, task: Task) -> None:
         """After a task's end, keep the journals of its mounted files for its successor.
 
@@ -379,7 +383,7 @@ class EngineExecutor:
         kept_files: list[str] = []
         if not task.has_stale_dump:
             kept_files.extend(await inherited_files.take_over(self._engine, task, created))
-        await redis_dumps.set_aside_unusable(self._engine, task, created)
+        await redis_dumps.set_aside_stale(self._engine, task, created)
         await self.keep_volumes(task)
         container_id = await self._filled(task)
 
@@ -496,6 +500,12 @@ class EngineExecutor:
     async def note_serving(self, task_id: str) -> None:
         if (container := self._find(task_id)) is not None:
             await inherited_files.note_serving(self._engine, container)
+
+    async def set_aside_refused(self, task: Task) -> bool:
+        container = self._find(task.id)
+        return container is not None and await redis_dumps.set_aside_refused(
+            self._engine, task, container
+        )
 
     async def keep_journals(self, task: Task) -> None:
         container = self._find(task.id)

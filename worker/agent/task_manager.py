@@ -330,12 +330,7 @@ class TaskManager:
                 self._set_state(TaskState.SHUTDOWN, "shutdown", seen, "", reason)
             case TaskStep.REPORT_EXITED:
                 assert seen is not None
-                await self._close_files()
-                state, err = final_task_state(seen)
-                message, reason = ("", exit_reason(seen)) if err else ("finished", Reason.NONE)
-                if err and self._evictions and await self._evictions.take_eviction(self.task.id):
-                    reason = Reason.DISK_EVICTED
-                await self._end(state, message, seen, err, reason)
+                await self._report_exit(seen)
             case TaskStep.REPORT_MISSING:
                 err = "task: the container has vanished"
                 self._set_state(TaskState.FAILED, "", None, err, Reason.CRASHED)
@@ -344,6 +339,19 @@ class TaskManager:
             case _:
                 assert seen is not None
                 await self._do_health_step(step, seen)
+
+    async def _report_exit(self, seen: ObservedContainer) -> None:
+        if await self._executor.set_aside_refused(self.task):
+            self._revive, self._listen_since, self._check_since = True, None, None
+            message = "restarting without the dump that it cannot read"
+            self._set_state(TaskState.STARTING, message, seen, "", Reason.AWAITING_FILES)
+            return
+        await self._close_files()
+        state, err = final_task_state(seen)
+        message, reason = ("", exit_reason(seen)) if err else ("finished", Reason.NONE)
+        if err and self._evictions and await self._evictions.take_eviction(self.task.id):
+            reason = Reason.DISK_EVICTED
+        await self._end(state, message, seen, err, reason)
 
     async def _do_health_step(self, step: TaskStep, seen: ObservedContainer) -> None:
         output = f": {seen.failed_check}" if seen.failed_check else ""

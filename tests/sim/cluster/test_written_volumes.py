@@ -23,13 +23,23 @@ DUMP = "/data/dump.rdb"
 DUMP_OF_8 = b"REDIS0012\xfa\x09redis-ver\x058.0.2"
 
 
+def refuse_dump_of_8(process):
+    dump = process.path(DUMP)
+    if dump.exists() and dump.read_bytes() == DUMP_OF_8:
+        process.log("# Can't handle RDB format version 12")
+        process.exit_after(0.1, 1)
+
+
+OLD_REDIS = Program(stop_s=3, on_start=refuse_dump_of_8)
+
+
 @contextlib.asynccontextmanager
 async def deployed_on_worker(service, volumes=()):
     async with simulated_cluster(workers=1) as cluster:
         for image in ("app:1", "app:2"):
             cluster.registry.push(image, Program(boot_s=8), volumes=("/data",))
-        for image in ("redis:7", "redis:8"):
-            cluster.registry.push(image, Program(stop_s=3), volumes=("/data",))
+        cluster.registry.push("redis:7", OLD_REDIS, volumes=("/data",))
+        cluster.registry.push("redis:8", Program(stop_s=3), volumes=("/data",))
         cluster.write({"redis.conf": "maxmemory 1gb"})
         await cluster.shoal("node update --availability pause m1")
         await deploy(cluster, "s", {"app": service}, volumes=volumes)
@@ -131,6 +141,7 @@ async def test_a_rollback_of_redis_sets_the_newer_dump_aside():
         assert "set-aside" in (await cluster.shoal("stack rollback s")).output
         [dump] = app(cluster).path("/data").iterdir()
         assert dump.name.startswith("set-aside-")
+        assert "Failed" not in (await cluster.shoal("service ps s_app")).output
 
         named = {"image": "redis:7", "volumes": ["data:/data"]}
         await deploy(cluster, "s", {"app": named}, volumes=["data"])
@@ -256,22 +267,44 @@ async def test_redis_returns_to_no_older_dump_from_an_image_without_a_volume(vol
 
 
 @pytest.mark.parametrize(
-    ("image", "is_set_aside"),
-    [("redis:7", True), ("valkey:8", False)],
+    ("image", "labels", "is_set_aside"),
+    [
+        ("redis:7", {}, True),
+        ("redis:7", {"shoal.stateful": "on"}, False),
+        ("valkey:8", {}, False),
+    ],
 )
-async def test_a_redis_that_saves_starts_empty_only_on_its_way_back(image, is_set_aside):
+async def test_a_redis_that_saves_starts_empty_only_on_its_way_back(image, labels, is_set_aside):
     redis = {"image": "redis:8", "command": "redis-server --appendonly yes"}
     async with simulated_cluster() as cluster:
-        for name in ("redis:8", image):
-            cluster.registry.push(name, volumes=("/data",))
+        cluster.registry.push("redis:8", volumes=("/data",))
+        cluster.registry.push(image, OLD_REDIS, volumes=("/data",))
         await deploy(cluster, "s", {"app": redis})
         data = app(cluster).path("/data")
         (data / "appendonlydir").mkdir()
         for name in ("dump.rdb", "appendonlydir/appendonly.aof.2.base.rdb"):
             (data / name).write_bytes(DUMP_OF_8)
-        output = await deploy(cluster, "s", {"app": redis | {"image": image}})
+        older = redis | {"image": image, "deploy": {"labels": labels}}
+        output = await deploy(cluster, "s", {"app": older}, code=int(not is_set_aside))
         assert ("set-aside" in output) == is_set_aside
         assert [path.name.startswith("set-aside-") for path in data.iterdir()] == [is_set_aside] * 2
+
+
+@pytest.mark.parametrize(
+    ("program", "code"),
+    [
+        pytest.param(Program(), 0, id="reads it"),
+        pytest.param(Program(exits_after_s=0.1, exit_code=1), 1, id="mistyped flag"),
+        pytest.param(Program(on_start=lambda task: task.exit(137, oom=True)), 1, id="no memory"),
+    ],
+)
+async def test_an_older_redis_keeps_a_dump_that_it_does_not_refuse(program, code):
+    async with deployed_on_worker({"image": "redis:8"}) as cluster:
+        cluster.registry.push("redis:6", program, volumes=("/data",))
+        dump = app(cluster).path(DUMP)
+        dump.write_bytes(DUMP_OF_8)
+        await deploy(cluster, "s", {"app": {"image": "redis:6"}}, code=code)
+        assert dump.read_bytes() == DUMP_OF_8
 
 
 async def test_a_change_from_redis_to_valkey_warns_of_the_dump():

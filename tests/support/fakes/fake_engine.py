@@ -159,6 +159,9 @@ class FakeEngine:
     async def note_serving(self, task_id: str) -> None:
         """Do nothing: these containers have no anonymous volumes."""
 
+    async def set_aside_refused(self, task: Task) -> bool:
+        return False
+
     async def keep_journals(self, task: Task) -> None:
         """Do nothing: these containers have no files of their own."""
 

@@ -53,4 +53,5 @@ def _play(player: str, batch: dict[int, Case]) -> dict[int, list[Seen]]:
         return dict(zip(batch, labs.play_with_compose(batch), strict=True))
     with tempfile.TemporaryDirectory() as directory:
         code = release_code(player, Path(directory)) if player else ROOT
-        return dict(zip(batch, labs.play_with_shoal(batch, code), strict=True))
+        seen = labs.play_with_shoal(batch, code, is_oracle=player in ORACLES)
+        return dict(zip(batch, seen, strict=True))

@@ -71,7 +71,7 @@ class _Judge:
         yield from self._outages(theirs, ours)
 
     def _wrong_dumps(self, step: Step, ours: Seen) -> Iterator[str]:
-        """No oracle sets a dump aside. The stand-in ignores one that would end a real Redis."""
+        """No oracle sets a dump aside. With them, the stand-in ignores one that is too new."""
         last = self._written[DUMP]
         if ours.files.get(DUMP, last) != last:
             yield f"Redis is back at an older dump: {ours.files[DUMP]!r}"

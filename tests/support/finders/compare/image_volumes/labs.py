@@ -46,7 +46,7 @@ def play_with_compose(batch: dict[int, Case]) -> list[list[Seen]]:
     return [project.seen for project in projects]
 
 
-def play_with_shoal(batch: dict[int, Case], code: Path) -> list[list[Seen]]:
+def play_with_shoal(batch: dict[int, Case], code: Path, *, is_oracle: bool) -> list[list[Seen]]:
     """Return what each case has seen with the daemons and the command in `code`."""
     cluster = hide_from_machines(Cluster(f"volumes{os.getpid()}-s"))
     try:
@@ -56,7 +56,8 @@ def play_with_shoal(batch: dict[int, Case], code: Path) -> list[list[Seen]]:
         _prepare(cluster, batch, "overlay")
         with command_line(cluster.machines[0].shell_environment(), DEADLINE_S, code) as shoal:
             projects = [
-                ShoalProject(case, f"p{seed}", cluster, shoal) for seed, case in batch.items()
+                ShoalProject(case, f"p{seed}", cluster, shoal, is_oracle=is_oracle)
+                for seed, case in batch.items()
             ]
             _play(projects, shoal)
     finally:

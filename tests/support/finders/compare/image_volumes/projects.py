@@ -38,6 +38,7 @@ class Project(abc.ABC):
     """`seen` has the result of each step that has begun. An error ends the life cycle."""
 
     _label: str  # of containers; its value is the project's name
+    checks_dump = False  # like a real Redis, on whose refusal an oracle would stay down
 
     def __init__(self, case: Case, name: str, cluster: Cluster) -> None:
         self.seen: list[Seen] = []
@@ -121,6 +122,8 @@ class Project(abc.ABC):
 
     def _write_file(self, version: Version) -> None:
         file = cases.compose_file(self._case, version, self._host)
+        if self.checks_dump:
+            file["services"]["main"]["environment"] = {"CHECKS_DUMP": "1"}
         (self._directory / "compose.yaml").write_text(json.dumps(file))
 
     def _crash(self) -> None:
@@ -187,8 +190,11 @@ class ComposeProject(Project):
 class ShoalProject(Project):
     _label = "com.docker.stack.namespace"
 
-    def __init__(self, case: Case, name: str, cluster: Cluster, shoal: Shoal) -> None:
+    def __init__(
+        self, case: Case, name: str, cluster: Cluster, shoal: Shoal, *, is_oracle: bool
+    ) -> None:
         super().__init__(case, name, cluster)
+        self.checks_dump = case.kind == "redis" and not is_oracle
         home = self._directory.with_name(f"home-{name}")
         self._shoal = shoal.within(self._directory, {"HOME": str(home)})
         self._api = cluster.machines[0].api
