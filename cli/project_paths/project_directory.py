@@ -12,7 +12,12 @@ from cli.project_paths.file_modes import FileModes
 from cli.project_paths.git_files import GitFiles
 from cli.project_paths.home_directory import HomeDirectory
 from cli.project_paths.mount_planner import Local
-from cli.project_paths.relative_mounts import has_state_suffix, is_settings_file
+from cli.project_paths.relative_mounts import (
+    RelativeMount,
+    has_state_suffix,
+    is_settings_file,
+    leads_into_other_mount,
+)
 from common.compose.stack_labels import MountDecision
 from common.errors import Invalid
 from common.model.project_mounts import DEPTH_MAX, FILES_MAX, ProjectFile, is_inner_link, is_within
@@ -64,6 +69,7 @@ class ReadRequest(NamedTuple):
     has_consent: bool = False  # to send it from the home directory
     is_compared: bool = False  # the leader will compare it with deployed files
     former_files: Collection[str] = ()  # what it had before it was unmounted, named as if sent
+    uses: Sequence[RelativeMount] = ()  # empty if the cluster takes no links into other mounts
 
 
 class ProjectDirectory:
@@ -202,7 +208,8 @@ class ProjectDirectory:
         for entry in entries:
             real = Path(os.path.realpath(entry))
             is_followed = real != walk.real_source / entry.relative_to(walk.source)
-            if is_followed and real.is_relative_to(self._root) and self.is_personal("", real):
+            is_own = is_followed and real.is_relative_to(self._root) and self.is_personal("", real)
+            if is_own and not walk.kept_link(entry):
                 raise Invalid(f"{entry.name} leads to {real}, in your home directory; mount that")
 
 
@@ -221,6 +228,7 @@ class _Walk:
         self.real_source = request.source.resolve()
         self._decision = request.decision
         self._inner = request.inner
+        self._uses = request.uses
         self._git = git
         self._bounds = bounds
         self._servers = servers
@@ -275,9 +283,11 @@ class _Walk:
         files = []
         room = BYTES_MAX
         for entry in entries:
-            _check_link(entry, self._bounds)
             name = _relative_name(entry, self.source)
-            if link := self._inner_link(entry):
+            link = self.kept_link(entry)
+            if not link or is_inner_link(name, link):
+                _check_link(entry, self._bounds)
+            if link:
                 files.append(ProjectFile(name, b"", link=link))
             elif stat.S_ISDIR(entry.stat().st_mode):
                 files.append(self._modes.directory(name, entry))
@@ -307,9 +317,9 @@ class _Walk:
         return list(dict.fromkeys(shown))
 
     def is_directory(self, entry: Path) -> bool:
-        return entry.is_dir() and not self._inner_link(entry)
+        return entry.is_dir() and not self.kept_link(entry)
 
-    def _inner_link(self, entry: Path) -> str:
+    def kept_link(self, entry: Path) -> str:
         """Return the target of a link that is sent as a link, or "". Others are followed."""
         if not self._modes.is_extended or entry == self.source or not entry.is_symlink():
             return ""
@@ -317,8 +327,17 @@ class _Walk:
             return ""  # nodes mount no path that leads through a link
         name = entry.relative_to(self.source)
         target = os.readlink(entry)
-        is_in_place = entry.parent.resolve() == self.real_source / name.parent
-        return target if is_in_place and is_inner_link(str(name), target) else ""
+        if entry.parent.resolve() != self.real_source / name.parent:
+            return ""
+        is_kept = is_inner_link(str(name), target) or self._is_for_other_mount(entry, target)
+        return target if is_kept else ""
+
+    def _is_for_other_mount(self, link: Path, target: str) -> bool:
+        """All services get the same files. So a link is followed if one of them needs a copy."""
+        name = _relative_name(link, self.source)
+        answers = [leads_into_other_mount(use, name, target) for use in self._uses]
+        has_copy = link.exists() and _is_within(link, self._bounds)
+        return any(answers) and (all(answers) or not has_copy)
 
     def is_database(self, entry: Path) -> bool:
         """Whether `entry` is a database, and not reference data that the stack only reads."""
@@ -351,7 +370,7 @@ class _Walk:
 
     def has_in_git(self, entry: Path) -> bool:
         """Whether git has what is sent for `entry`, which may be reached by a link."""
-        if self._inner_link(entry) or not self._git.tracked:
+        if self.kept_link(entry) or not self._git.tracked:
             return self.is_tracked(entry)
         real = self._git.without_links(entry)
         return self.is_tracked(real) and real not in self._git.hidden_edits

@@ -12,6 +12,7 @@ from common.compose.project import Project
 from common.compose.stack_labels import MountDecision
 from common.compose.swarm_ignored_keys import container_spec
 from common.model.extension_labels import AUTOSCALE, VOLUMES
+from common.model.project_mounts import is_link_target, normalize_target
 from common.volumes.service_kind import classify_json
 
 
@@ -97,6 +98,16 @@ def is_below_volume(use: RelativeMount) -> bool:
         and target.is_relative_to(mount["Target"])
         for mount in container_spec(use.service)["Mounts"]
     )
+
+
+def leads_into_other_mount(use: RelativeMount, name: str, link: str) -> bool:
+    """Whether the link `name` of a mounted directory does so, as the container sees it."""
+    own = normalize_target(use.mount["Target"])
+    end = PurePosixPath(normalize_target(posixpath.join(own, posixpath.dirname(name), link)))
+    mounts = container_spec(use.service)["Mounts"]
+    targets = (normalize_target(mount.get("Target", "")) for mount in mounts)
+    innermost = max(filter(end.is_relative_to, targets), key=len, default=own)
+    return innermost != own and is_link_target(link)
 
 
 def needs_writable_copy(use: RelativeMount) -> bool:

@@ -46,7 +46,7 @@ from common.compose.swarm_ignored_keys import DeployedStack
 from common.errors import Invalid, suppressing_contextmanager
 from common.model import project_mounts
 from common.model.base import to_builtins
-from common.model.project_mounts import EXTENDED_RELEASE, FILES_MAX
+from common.model.project_mounts import EXTENDED_RELEASE, FILES_MAX, OUTER_LINKS_RELEASE
 from common.release_versions import is_older
 
 _LISTED_NAMES_MAX = 3
@@ -88,6 +88,8 @@ def resolve_relative_mounts(
         leader_compares=deployed.checks_losses,
         is_extended=bool(deployed.release) and not is_older(deployed.release, EXTENDED_RELEASE),
         reports_modes=bool(deployed.release) and not is_older(deployed.release, MODES_RELEASE),
+        keeps_outer_links=bool(deployed.release)
+        and not is_older(deployed.release, OUTER_LINKS_RELEASE),
     )
     if keep_files and uses and not deployed.checks_losses:
         raise Invalid(
@@ -111,6 +113,7 @@ class _Options(NamedTuple):
     leader_compares: bool  # it compares the sent files with the deployed ones
     is_extended: bool  # the cluster takes links, owners and private directories
     reports_modes: bool
+    keeps_outer_links: bool  # the cluster takes links into other mounts
 
     def new_choices(self, decisions: Mapping[str, MountDecision]) -> dict[str, str]:
         """Return the choices to apply. What the file still states does not undo a later flag."""
@@ -366,6 +369,7 @@ class _Paths:
             has_consent=path not in self._withheld,
             is_compared=has_files and self._options.leader_compares,
             former_files=self._deployed.former_files.get(path, ()),
+            uses=self._uses[path] if self._options.keeps_outer_links else (),
         )
         files = self._checkout.read_files(request)
         self._check_approved(request, files)

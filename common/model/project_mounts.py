@@ -19,6 +19,7 @@ from common.model.task import ContainerSpec
 LABEL = "shoal.project_mounts"
 RELEASE = "0.5.0"  # the first that knows the label
 EXTENDED_RELEASE = "0.6.0"  # the first that knows links, owners, private directories and choices
+OUTER_LINKS_RELEASE = "0.9.0"  # the first that takes links into other mounts
 # A task refers to the secrets of its archives with targets in this directory. They are not mounted.
 ARCHIVES = "/.shoal-project/"
 MOUNTS_MAX = 200  # of a service
@@ -179,23 +180,27 @@ def _check_path(path: str) -> None:
 
 
 def _check_link(file: ProjectFile) -> None:
-    if file.data != b"" or not is_inner_link(file.path, file.link):
+    """Its target is a path in the container. No node follows it, as tasks can make any link."""
+    if not file.path or file.data != b"" or not is_link_target(file.link):
         raise Invalid(
-            f"project file {file.path!r} is a link to {file.link[:200]!r}; use a relative target "
-            "within the mounted directory, with .. only at its start"
+            f"project file {file.path!r} is a link to {file.link[:200]!r}; use a link within a "
+            "mounted directory, with .. only at the start of its target"
         )
+
+
+def is_link_target(target: str) -> bool:
+    """Return whether an archive can have a link to `target`."""
+    names = [name for name in target.split("/") if name not in ("", ".")]
+    # After a name, .. may leave another link.
+    has_plain_names = all(map(_is_name, names[names.count("..") :]))
+    return has_plain_names and len(target.encode()) <= _LINK_BYTES_MAX
 
 
 def is_inner_link(path: str, target: str) -> bool:
     """Return whether a link at `path` of a mount stays within it, whatever other links it has."""
-    names = [name for name in target.split("/") if name not in ("", ".")]
-    levels_up = names.count("..")
+    is_relative = bool(path) and not target.startswith("/")
     return (
-        bool(path)
-        and not target.startswith("/")
-        and levels_up <= path.count("/")
-        and all(map(_is_name, names[levels_up:]))  # after a name, .. may leave another link
-        and len(target.encode()) <= _LINK_BYTES_MAX
+        is_relative and target.split("/").count("..") <= path.count("/") and is_link_target(target)
     )
 
 

@@ -24,6 +24,7 @@ class Gate(msgspec.Struct, frozen=True):
 
 
 GATES: dict[str, Gate] = {
+    "outer_links": Gate("0.9.0", "links into other mounts"),
     "task_signals": Gate("0.8.0", "signals to tasks"),
     "stack_stop": Gate(
         "0.8.0",

@@ -3,6 +3,9 @@
 import re
 import shutil
 
+import pytest
+
+from common.model.secret import Secret
 from tests.sim.cluster.steps import append_to, deploy, deploy_role, in_checkout, output_of
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import only_process
@@ -155,3 +158,51 @@ async def test_a_roles_rollback_takes_back_the_files_of_a_colleague_but_no_data(
         web = only_process(cluster, "shop_web")
         assert (web.read("/app.conf"), web.read("/data/x/table")) == ("first", "row")
         assert not web.path("/data/seed").exists()
+
+
+PUBLIC = "./public:/var/www/public:ro"
+UPLOADS = "uploads:/var/www/storage/app/public:ro"
+
+
+def link_storage(cluster, target):
+    cluster.write({"public/index.php": "page", "storage/app/public/local.png": "local"})
+    (cluster.project / "public/storage").symlink_to(target)
+
+
+@pytest.mark.parametrize("target", ["/var/www/storage/app/public", "../storage/app/public"])
+async def test_a_link_into_another_mount_stays_a_link(target):
+    services = {"web": {"image": "web:1", "volumes": [PUBLIC, UPLOADS]}}
+    async with simulated_cluster() as cluster:
+        link_storage(cluster, target)
+        await deploy(cluster, "shop", services, volumes=["uploads"])
+        link = only_process(cluster, "shop_web").path("/var/www/public") / "storage"
+        assert str(link.readlink()) == target
+        assert "Nothing differs" in await deploy(cluster, "shop", services, volumes=["uploads"])
+
+
+async def test_a_link_is_followed_while_a_service_needs_its_files():
+    services = {
+        "web": {"image": "web:1", "volumes": [PUBLIC, UPLOADS]},
+        "cdn": {"image": "web:1", "volumes": [PUBLIC]},
+    }
+    async with simulated_cluster() as cluster:
+        link_storage(cluster, "../storage/app/public")
+        await deploy(cluster, "shop", services, volumes=["uploads"])
+        copy = only_process(cluster, "shop_cdn").read("/var/www/public/storage/local.png")
+        assert copy == "local"
+        services["cdn"]["volumes"].append(UPLOADS)
+        await deploy(cluster, "shop", services, volumes=["uploads"])
+        assert (only_process(cluster, "shop_web").path("/var/www/public") / "storage").is_symlink()
+
+
+async def test_a_link_sends_no_file_from_outside_of_the_project(tmp_path):
+    (tmp_path / "key").write_text("private")
+    async with simulated_cluster() as cluster:
+        link_storage(cluster, tmp_path)
+        web = {"image": "web:1", "volumes": [PUBLIC, UPLOADS]}
+        refusal = await deploy(cluster, "shop", {"web": web}, volumes=["uploads"], code=1)
+        assert "leads out of the project" in refusal
+        web["volumes"][1] = f"uploads:{tmp_path}"
+        await deploy(cluster, "shop", {"web": web}, volumes=["uploads"])
+        assert not any(b"private" in one.spec.data for one in cluster.view().find(Secret))
+        assert [path.name for path in tmp_path.iterdir()] == ["key"]

@@ -92,9 +92,9 @@ def test_a_plain_archive_keeps_its_bytes():
     assert pack([ProjectFile("a", b"1")]) == (b"\x91\x93\xa1a\xc4\x011\xcd\x01\xa4",)
 
 
-@pytest.mark.parametrize("target", ["/etc/passwd", "../..", "b/../..", "b/../c", "a\0"])
-def test_a_link_stays_within_its_mount(target):
-    with pytest.raises(Invalid, match="use a relative target"):
+@pytest.mark.parametrize("target", ["b/../..", "b/../c", "a\0", "/" * 1025])
+def test_a_link_has_a_plain_target(target):
+    with pytest.raises(Invalid, match="use a link within"):
         pack([ProjectFile("a/link", b"", link=target)])
 
 
