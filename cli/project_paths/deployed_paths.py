@@ -45,6 +45,13 @@ def fetch_deployed_paths(
     return deployed._replace(former_files=former)
 
 
+def is_volume_empty(client: Client, name: str) -> bool:
+    """Return whether the nodes have just found no byte in any copy of a volume."""
+    found = client.get("/shoal/volumes", filters={"name": [name]}, size=True)["Volumes"]
+    copies = [copy for copy in found if copy["Name"] == name]
+    return bool(copies) and all(copy["IsMeasured"] and copy["Size"] == 0 for copy in copies)
+
+
 def _query_former_files(
     client: Client, stack: str, uses: Mapping[str, Sequence[RelativeMount]], deployed: DeployedPaths
 ) -> dict[str, set[str]]:

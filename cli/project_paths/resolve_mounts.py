@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from cli.client.client import Client
 from cli.project_paths import path_choices, rewrite_mounts
 from cli.project_paths.checkout_report import MODES_RELEASE, describe_checkout
-from cli.project_paths.deployed_paths import fetch_deployed_paths
+from cli.project_paths.deployed_paths import fetch_deployed_paths, is_volume_empty
 from cli.project_paths.home_directory import HomeDirectory
 from cli.project_paths.mount_planner import (
     MISSING_HERE,
@@ -103,7 +103,7 @@ def resolve_relative_mounts(
     known = DeployedPaths()
     if client is not None:
         known = fetch_deployed_paths(client, stack, uses, deployed)
-    return _Paths(project, stack, uses, known, options).resolve()
+    return _Paths(project, stack, uses, known, options).resolve(client)
 
 
 class _Options(NamedTuple):
@@ -166,7 +166,7 @@ class _Paths:
         self._withheld: set[str] = set()  # of the home directory, and without its owner's consent
         self._room = BYTES_MAX
 
-    def resolve(self) -> list[ResolvedPath]:
+    def resolve(self, client: Client | None) -> list[ResolvedPath]:
         for path in self._uses:
             with self._reporting(path):
                 self._decisions[path] = self._decide(path)
@@ -193,16 +193,32 @@ class _Paths:
         if stored := {path: one for path, one in self._decisions.items() if self._is_final(path)}:
             self._stack.setdefault("Labels", {})[PATHS] = encode_mount_decisions(stored)
         if self._options.leader_compares and self._project.is_on_disk and self._local:
+            chosen = [path for path, kind in self._options.flags.items() if kind == "copy"]
+            chosen += [path for path in self._files if self._fills_empty_file(client, path)]
             checkout = describe_checkout(
                 self._project.root,
                 self._files,
                 self._decisions,
-                chosen_paths=[path for path, kind in self._options.flags.items() if kind == "copy"],
+                chosen_paths=chosen,
                 keep_files=self._options.keep_files,
                 reports_modes=self._options.reports_modes,
             )
             self._stack["Checkout"] = to_builtins(checkout)
         return [self._outcome(path) for path in self._uses]
+
+    def _fills_empty_file(self, client: Client | None, path: str) -> bool:
+        """Whether a file from outside of git replaces nothing, so that nobody has to be asked.
+
+        If a task writes to it meanwhile, its node keeps those lines, and reports a conflict.
+        """
+        before, files = self._deployed.decisions.get(path), self._files[path]
+        if client is None or before is None or self._options.keep_files or files.tracked:
+            return False
+        is_data_file = (
+            before.kind == "volume" and before.is_file and may_fill_empty_file(self._uses[path])
+        )
+        has_lines = any(file.data for file in files.sent)
+        return is_data_file and has_lines and is_volume_empty(client, before.source)
 
     def _is_final(self, path: str) -> bool:
         """A bind mount is decided only once the nodes could be asked, which takes an admin."""

@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import subprocess
 
 import pytest
 
@@ -206,3 +207,22 @@ async def test_a_link_sends_no_file_from_outside_of_the_project(tmp_path):
         await deploy(cluster, "shop", {"web": web}, volumes=["uploads"])
         assert not any(b"private" in one.spec.data for one in cluster.view().find(Secret))
         assert [path.name for path in tmp_path.iterdir()] == ["key"]
+
+
+@pytest.mark.parametrize("written", ["", "first\n"])
+async def test_a_mounted_file_is_filled_unasked_only_while_it_is_empty(written):
+    services = {"app": {"image": "box:1", "volumes": ["./blocklist.txt:/app/blocklist.txt"]}}
+    async with simulated_cluster() as cluster:
+        cluster.write({"blocklist.txt": "", ".gitignore": "*.txt"})
+        identity = ["-c", "user.name=test", "-c", "user.email=test@example.com"]
+        for words in (["init"], ["add", ".gitignore"], ["commit", "-m", "first"]):
+            git = ["git", *identity, *words]
+            subprocess.run(git, cwd=cluster.project, check=True, capture_output=True)  # noqa: ASYNC221
+        await deploy(cluster, "list", services)
+        append_to(only_process(cluster, "list_app"), "/app/blocklist.txt", written)
+        cluster.write({"blocklist.txt": "spam\n"})
+        await deploy(cluster, "--keep-files list", services)
+        assert only_process(cluster, "list_app").read("/app/blocklist.txt") == written
+        output = await deploy(cluster, "list", services, code=int(bool(written)))
+        assert ("would replace" in output) == bool(written)
+        assert only_process(cluster, "list_app").read("/app/blocklist.txt") == (written or "spam\n")
