@@ -1,7 +1,7 @@
 """Finds the edits of a project that volumes have not taken, and passes on who wins. Does no I/O."""
 
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
@@ -18,8 +18,8 @@ from common.model.secret import Secret
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.task import Task, TaskState
-from common.volumes.anonymous_volumes import EDIT_PREFIX, HELD_PREFIX
-from manager.deployments import set_aside_files, volume_renewal
+from common.volumes.anonymous_volumes import EDIT_PREFIX
+from manager.deployments import volume_renewal
 from manager.queries.stacks import stack_objects
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.view import View
@@ -77,7 +77,7 @@ def warnings(view: View, stack_name: str) -> list[str]:
 
 def service_warnings(view: View, service: Service) -> list[str]:
     """Return a warning for each conflict of `service`."""
-    return list(_image_file_warnings(view, service)) + [
+    return _image_file_warnings(view, service) + [
         f"{describe(conflict)}; to choose a side, deploy with "
         f"--conflict {shlex.quote(flag_value(conflict, 'project'))} or "
         f"--conflict {shlex.quote(flag_value(conflict, 'volume'))}"
@@ -85,32 +85,21 @@ def service_warnings(view: View, service: Service) -> list[str]:
     ]
 
 
-def _image_file_warnings(view: View, service: Service) -> Iterator[str]:
-    if edited := _reported_paths(view, service, EDIT_PREFIX):
-        yield (
-            f"{service.spec.name} keeps {edited} as an earlier task has changed it, and does not "
-            "get the image's version. If the volume has no data, remove the VOLUME from the "
-            "image, or write `shoal.volumes: anywhere` in deploy.labels; or start once without "
-            f"all written files: {volume_renewal.command(service)}"
-        )
-    if held_back := _reported_paths(view, service, HELD_PREFIX):
-        yield (
-            f"{service.spec.name} does not get the image's change of {held_back}, which may "
-            "belong to a database that a task has written. Keep data out of the image with "
-            ".dockerignore, and other files out of the database's directory"
-        )
-    for files in set_aside_files.of_service(view, service):
-        yield f"{service.spec.name} {files.text}"
-
-
-def _reported_paths(view: View, service: Service, prefix: str) -> str:
+def _image_file_warnings(view: View, service: Service) -> list[str]:
     paths = {
-        sanitize_audit_text(line.removeprefix(prefix))
+        sanitize_audit_text(line.removeprefix(EDIT_PREFIX))
         for task in (_reporting_tasks(view, service) if service.anonymous_volumes else ())
         for line in task.status.kept_files
-        if line.startswith(prefix)
+        if line.startswith(EDIT_PREFIX)
     }
-    return ", ".join(sorted(paths))
+    if not paths:
+        return []
+    return [
+        f"{service.spec.name} keeps {', '.join(sorted(paths))} as an earlier task has changed it, "
+        "and does not get the image's version. If the volume has no data, remove the VOLUME from "
+        "the image, or write `shoal.volumes: anywhere` in deploy.labels; or start once without "
+        f"all written files: {volume_renewal.command(service)}"
+    ]
 
 
 def describe(conflict: FileConflict) -> str:

@@ -485,10 +485,9 @@ def _data(files: Files, name: str) -> bytes | None:
 
 
 def _link_target(name: str, link: str) -> str:
-    """Return the target's name in the project. That of an absolute link is no file's name."""
-    names = [] if link.startswith("/") else name.split("/")[:-1]
+    names = name.split("/")[:-1]
     for step in posixpath.normpath(link).split("/"):
-        if step == ".." and names:
+        if step == "..":
             names.pop()
         elif step != ".":
             names.append(step)

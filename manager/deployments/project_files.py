@@ -33,7 +33,6 @@ from manager.deployments import (
 )
 from manager.deployments.file_merge import FileMerge, Files, MergedPath, PathChange, Sender
 from manager.queries.stacks import stack_objects
-from manager.store.node_version_checks import check_node_releases
 from manager.store.view import View
 
 _CHECKOUTS_MAX = 10  # whose forms are remembered
@@ -58,7 +57,7 @@ def complete(
     """Return `spec` as it is deployed, and its losses.
 
     Of those that can be avoided, it has only the `accepted`.
-    Raises Invalid if a path would have too many files, and Conflict if a node is too old.
+    Raises Invalid if a path would have too many files.
     """
     mounts = _mounts_by_path(spec.services)
     if not mounts:
@@ -67,8 +66,6 @@ def complete(
     if not is_rollback:
         deployed = _with_former_files(view, deployed, spec, mounts)
     changes = _changes(spec, mounts, deployed)
-    if any(map(_has_new_outer_link, changes)):
-        check_node_releases(view, "outer_links")
     if is_rollback:
         merged = {change.path: _roll_back(change, deployed) for change in changes}
         origins = _origins_after_rollback(spec.file_origins or FileOrigins(), deployed.origins)
@@ -120,14 +117,6 @@ def last_file_names(view: View, stack: str, path: str, labels: Mapping[str, str]
     """Return the names within `path` of the files that it was last deployed with."""
     files = _last_files(view, stack, path, _decisions(labels).get(path))
     return sorted(_inner_name(path, name) for name in files)
-
-
-def _has_new_outer_link(change: PathChange) -> bool:
-    return any(
-        file.link and not project_mounts.is_inner_link(_inner_name(change.path, name), file.link)
-        for name, file in change.sent.items()
-        if file != change.deployed.get(name)
-    )
 
 
 def _mounts(service: ServiceSpec) -> tuple[ProjectMount, ...]:

@@ -10,7 +10,7 @@ from common.model.task import Task
 from common.model.volume_move_result import VolumeOutcome
 from common.protocol.problem import Problem
 from common.reason_codes import Reason
-from manager.deployments import set_aside_files
+from manager.diagnosis import set_aside_files
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.queries.nodes import hostname_or_id, replacement_node
 from manager.store.view import View

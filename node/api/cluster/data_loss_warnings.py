@@ -49,6 +49,7 @@ async def warnings_before_start(
 async def warnings_after_start(daemon: Backend, names: Iterable[str]) -> list[str]:
     """Return the warnings for the services with these names."""
     from manager.deployments import file_conflicts
+    from manager.diagnosis import set_aside_files
     from manager.queries import ephemeral_data
 
     view, found = leading_manager(daemon).store.view(), []
@@ -57,4 +58,5 @@ async def warnings_after_start(daemon: Backend, names: Iterable[str]) -> list[st
         for service in view.find(Service, name=name):
             found += ephemeral_data.warnings(view, service)
             found += file_conflicts.service_warnings(view, service)
+            found += set_aside_files.warnings(view, service)
     return list(dict.fromkeys(found))

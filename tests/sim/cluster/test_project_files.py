@@ -5,7 +5,9 @@ import shutil
 import subprocess
 
 import pytest
+from msgspec.structs import replace
 
+from common.model.node import Node
 from common.model.secret import Secret
 from tests.sim.cluster.steps import append_to, deploy, deploy_role, in_checkout, output_of
 from tests.support.cluster.cluster import simulated_cluster
@@ -179,6 +181,19 @@ async def test_a_link_into_another_mount_stays_a_link(target):
         link = only_process(cluster, "shop_web").path("/var/www/public") / "storage"
         assert str(link.readlink()) == target
         assert "Nothing differs" in await deploy(cluster, "shop", services, volumes=["uploads"])
+
+
+async def test_a_link_into_another_mount_waits_for_the_release_of_all_nodes():
+    def downgrade(tx):
+        [node] = (one for one in tx.find(Node) if one.description.hostname == "w1")
+        engine = replace(node.description.engine, engine_version="0.8.0")
+        tx.put(replace(node, description=replace(node.description, engine=engine)))
+
+    services = {"web": {"image": "web:1", "volumes": [PUBLIC, UPLOADS]}}
+    async with simulated_cluster(workers=1) as cluster:
+        link_storage(cluster, "/var/www/storage/app/public")
+        await cluster.manager.store.update(downgrade)
+        assert "0.9.0 on w1" in await deploy(cluster, "shop", services, volumes=["uploads"], code=1)
 
 
 async def test_a_link_is_followed_while_a_service_needs_its_files():

@@ -1,12 +1,14 @@
-"""Finds the volumes into which nodes have put the files of tasks that overlapped. Does no I/O."""
+"""Finds the files that nodes have kept out of the anonymous volumes of a service. Does no I/O."""
 
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from common.model.audit import sanitize_audit_text
 from common.model.remedy import Remedy, command
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.model.volume import FAILED_RELEASE, SET_ASIDE, VolumeRecord
+from common.volumes.anonymous_volumes import HELD_PREFIX
 from manager.store.view import View
 from manager.volume_rules import records
 from manager.volume_rules.nodes_with_copies import node_name_for_copy
@@ -15,6 +17,23 @@ from manager.volume_rules.nodes_with_copies import node_name_for_copy
 class SetAsideFiles(NamedTuple):
     text: str  # follows the name of the service
     remedy: Remedy
+
+
+def warnings(view: View, service: Service) -> Iterator[str]:
+    """Yield what a deployment says about them, and about an image's files that were held back."""
+    tasks = view.find(Task, service_id=service.id) if service.anonymous_volumes else []
+    started = [task for task in tasks if task.status.state in (TaskState.RUNNING, TaskState.FAILED)]
+    latest = max(started, key=lambda task: task.created_at, default=None)
+    lines = latest.status.kept_files if latest is not None else ()
+    if paths := [line.removeprefix(HELD_PREFIX) for line in lines if line.startswith(HELD_PREFIX)]:
+        yield (
+            f"{service.spec.name} does not get the image's change of "
+            f"{', '.join(map(sanitize_audit_text, paths))}, which may belong to a database that a "
+            "task has written. Keep data out of the image with .dockerignore, and other files out "
+            "of the database's directory"
+        )
+    for files in of_service(view, service):
+        yield f"{service.spec.name} {files.text}"
 
 
 def of_service(view: View, service: Service) -> Iterator[SetAsideFiles]:
