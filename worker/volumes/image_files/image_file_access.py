@@ -75,6 +75,17 @@ class ImageFileAccess(VolumeAccess):
         self._sizes.setdefault(path, set()).update(one.partition(":")[0] for one in versions)
         return self.digest(path)
 
+    def digest_in(self, parent: int, path: str, version: str) -> str:
+        """Like `digest_among`, for a walk: it has the directory open, and comes by only once."""
+        earlier = self._sizes.pop(path, None)
+        self._sizes[path] = {version.partition(":")[0]}
+        try:
+            return self._digest(parent, path)
+        finally:
+            del self._sizes[path]
+            if earlier is not None:
+                self._sizes[path] = earlier
+
     def _file_digest(self, parent: int, path: str, fd: int) -> str:
         if str(os.fstat(fd).st_size) not in self._sizes.get(path, ()):
             return _WRITTEN

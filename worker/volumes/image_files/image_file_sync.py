@@ -153,7 +153,7 @@ class ImageFiles:
                         is_directory = stat.S_ISDIR(info.st_mode)
                         is_shoals = path in mount_points and (is_directory or not info.st_size)
                         is_no_data = is_shoals or pid_files.is_pid_file(path, info)
-                        if not (is_no_data or self._is_unchanged(path, info, entries, checked)):
+                        if not (is_no_data or self._is_unchanged(fd, path, info, entries, checked)):
                             yield path
                         unseen.discard(path)
                         if is_directory:
@@ -163,13 +163,18 @@ class ImageFiles:
                 yield path
 
     def _is_unchanged(
-        self, path: str, info: os.stat_result, entries: Mapping[str, Entry], checked: set[int]
+        self,
+        parent: int,
+        path: str,
+        info: os.stat_result,
+        entries: Mapping[str, Entry],
+        checked: set[int],
     ) -> bool:
         if (entry := entries.get(path)) is None:
             return False
         stamp = hash((path, entry.settled, info.st_ino, info.st_ctime_ns, info.st_mtime_ns))
         if stamp not in checked:
-            if not rules.is_as_written(entry, self._volume.digest_among(path, [entry.settled])):
+            if not rules.is_as_written(entry, self._volume.digest_in(parent, path, entry.settled)):
                 return False
             checked.add(stamp)
         return True
