@@ -166,3 +166,14 @@ async def test_a_stale_pid_file_is_deleted_except_for_a_stateful_service(is_stat
         if not is_stateful:  # the file of a task that still runs stays
             await release(cluster, "app:1", labels=labels, update_config={"order": "start-first"})
             assert found[-1]
+
+
+async def test_a_log_stays_data_and_the_warning_names_the_other_order():
+    async with simulated_cluster() as cluster:
+        for image in ("app:1", "app:2"):
+            cluster.registry.push(image, volumes=("/data",))
+        await release(cluster, "app:1")
+        app(cluster).write("/data/app.log", "started")
+        await asyncio.sleep(2)
+        assert "start-first" in await release(cluster, "app:2")
+        assert app(cluster).read("/data/app.log") == "started"
