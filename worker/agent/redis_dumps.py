@@ -34,7 +34,7 @@ _DATA = "data"  # the working directory of the official images, of which newer o
 
 async def set_aside_stale(engine: "Engine", task: Task, container: Container) -> None:
     """Let the new `container` start without a dump that it must not load. Raises ShoalError."""
-    if container.has_run or not _is_redis(task):
+    if not _is_redis(task) or container.has_run:
         return
     spec, labels = container_config.container_spec(task), task.service_annotations.labels
     own = _directories(engine, container)

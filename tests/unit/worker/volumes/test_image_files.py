@@ -9,12 +9,11 @@ from unittest import mock
 
 import pytest
 
-from common.disk import atomic_files
+from tests.unit.worker.volumes.image_volumes import make_volume, skip_syncs
 from worker.volumes.image_files import image_tree
 from worker.volumes.image_files.image_file_sync import ImageFiles, populate
 from worker.volumes.image_files.image_tree import ImagePath
 from worker.volumes.image_files.split_volume import Leftover, SplitVolume
-from worker.volumes.populate_from_image import copy_up
 from worker.volumes.project_files import project_file_record
 
 ONE = {"same": "s", "app.yml": "1", "old/a": "a", "kind": "file", "link": "->same"}
@@ -23,8 +22,7 @@ TWO = {"same": "s", "app.yml": "2", "new/b": "b", "kind/c": "c", "link": "->app.
 
 @pytest.fixture(autouse=True)
 def no_waits_for_the_disk(monkeypatch):
-    monkeypatch.setattr(os, "fsync", lambda _: None)
-    monkeypatch.setattr(atomic_files, "sync_file_system", lambda _: None)
+    skip_syncs(monkeypatch)
 
 
 def write(top, files):
@@ -57,15 +55,6 @@ def modes(top):
 def make_image(directory, files):
     write(directory / "www", files)
     return ImagePath(directory.name, (directory,), "/www")
-
-
-def make_volume(directory, image, *, has_record=True):
-    data = directory / "_data"
-    data.mkdir(parents=True)
-    copy_up(image.layers, image.path, data)
-    if has_record:
-        ImageFiles(data).note_copy(image)
-    return data
 
 
 def is_written(data):

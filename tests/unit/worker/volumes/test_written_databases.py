@@ -12,18 +12,20 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.worker.volumes.test_image_files import (
-    make_image,
-    make_volume,
-    no_waits_for_the_disk,  # noqa: F401 - a fixture
-)
+from tests.unit.worker.volumes.image_volumes import make_volume, skip_syncs
 from worker.volumes.image_files.file_kinds import HEAD_BYTES, FileKind, kind_of
 from worker.volumes.image_files.image_file_sync import ImageFiles
+from worker.volumes.image_files.image_tree import ImagePath
 from worker.volumes.image_files.split_volume import Leftover, SplitVolume
 from worker.volumes.project_files import project_file_record
 
 PROGRAM = Path(sys.executable).read_bytes()[:HEAD_BYTES]
 PICTURE = b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR"
+
+
+@pytest.fixture(autouse=True)
+def no_waits_for_the_disk(monkeypatch):
+    skip_syncs(monkeypatch)
 
 
 def add_orders(directory, count, mode, *, is_killed=False):
@@ -55,11 +57,11 @@ def count_orders(directory):
 
 
 def image_with(directory, files=None, *, orders=0, mode="wal", is_killed=False):
-    image = make_image(directory, {})
+    (directory / "www").mkdir(parents=True)
     write(directory / "www", files or {})
     if orders:
         add_orders(directory / "www", orders, mode, is_killed=is_killed)
-    return image
+    return ImagePath(directory.name, (directory,), "/www")
 
 
 def write(top, files):
