@@ -84,7 +84,8 @@ class KeptVolumes:
         await self._update(files, container, point)
         is_alone = all(user is container for user in self._active_users(point))
         if is_alone and files.record.follows_image:
-            await run_in_thread_shielded(files.drop_pid_files)
+            image = self._image_path(container.image_id, point)
+            await run_in_thread_shielded(files.reset_pid_files, image)
         targets = _targets_within([container], point.name)
         await run_in_thread_shielded(files.note_mount_points, targets)
 

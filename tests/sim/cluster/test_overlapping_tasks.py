@@ -177,3 +177,24 @@ async def test_a_log_stays_data_and_the_warning_names_the_other_order():
         await asyncio.sleep(2)
         assert "start-first" in await release(cluster, "app:2")
         assert app(cluster).read("/data/app.log") == "started"
+
+
+@pytest.mark.parametrize("shipped", ["", "0"])
+@pytest.mark.parametrize("removes_it", [False, True])
+async def test_each_task_finds_the_pid_file_of_its_image(shipped, removes_it):
+    """Without root, a server may be unable to create it."""
+    found = []
+
+    def note_pid(process):
+        path = process.path("/data/nginx.pid")
+        found.append(path.read_text() if path.exists() else None)
+        process.write("/data/nginx.pid", "17")
+        if removes_it:
+            path.unlink()
+
+    async with simulated_cluster() as cluster:
+        files = {"/data/nginx.pid": shipped, "/data/page": ""}
+        cluster.registry.push("app:1", Program(on_start=note_pid), volumes=("/data",), files=files)
+        await release(cluster, "app:1")
+        await crash(cluster, app(cluster))
+        assert found == [shipped, shipped]

@@ -242,9 +242,28 @@ class ImageFiles:
             return self._volume.digest(path) == rules.DIRECTORY
         return present != rules.DIRECTORY and self._volume.link_from(other, path, present)
 
-    def drop_pid_files(self) -> None:
-        """Delete the PID files of tasks, none of which may run on the volume."""
-        pid_files.drop(self._volume, self.record.entries)
+    def reset_pid_files(self, image: ImagePath) -> None:
+        """Leave only the PID files of `image`. No task may run on the volume."""
+        stale = pid_files.stale(self._volume, self.record.entries)
+        if not stale.keys().isdisjoint(self.record.entries):
+            with open_tree(image) as tree:
+                for path in stale.keys() & tree.stats.keys():
+                    if pid_files.is_pid_file(path, tree.stats[path]):
+                        self._put_back(tree, path, stale.pop(path))
+        for path, present in stale.items():
+            if present != rules.MISSING:
+                self._volume.delete(path, present)
+        self._volume.sync_changes()
+
+    def _put_back(self, tree: ImageTree, path: str, present: str) -> None:
+        """A server without root may write to the image's file, but be unable to create one."""
+        entry = self.record.entries.get(path, Entry())
+        version = " ".join((tree.digest(path), *attributes(tree.stats[path])))
+        with self._volume.batch(1):
+            self._volume.stage(tree, [path], keeps_times=True)
+            if self._volume.copy(tree, path, present, entry.settled, version):
+                entries = {**self.record.entries, path: rules.after_write(entry, version)}
+                self._note(replace(self.record, entries=entries))
 
     def drop_mount_points(self, earlier: Collection[str], mounted: Collection[str]) -> None:
         """Delete the mount points that Shoal has created, unless they are `mounted` or filled.

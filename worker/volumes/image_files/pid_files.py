@@ -1,4 +1,4 @@
-"""Recognizes and deletes the PID files of tasks, which are no data.
+"""Finds the PID files of tasks, which are no data. Its functions block: call them in a thread.
 
 Many servers refuse to start beside one, and in a new container its number means another process.
 """
@@ -23,16 +23,18 @@ def is_pid_file(path: str, info: os.stat_result) -> bool:
     return path.endswith(ENDING) and stat.S_ISREG(info.st_mode) and info.st_size <= _BYTES_MAX
 
 
-def drop(volume: ImageFileAccess, entries: Mapping[str, Entry]) -> None:
-    """Delete the PID files that tasks have written. Call it in a thread, while none runs."""
-    for path in list(_candidates(volume, entries)):
+def stale(volume: ImageFileAccess, entries: Mapping[str, Entry]) -> dict[str, str]:
+    """Return the digests of the PID files that tasks have written or deleted, by path."""
+    found = {}
+    shipped = (path for path, entry in entries.items() if path.endswith(ENDING) and entry.settled)
+    for path in {*_candidates(volume, entries), *shipped}:
         info = volume.info(path)
-        if info is not None and is_pid_file(path, info):
+        if info is None or is_pid_file(path, info):
             entry = entries.get(path, Entry())
             present = volume.digest_among(path, [entry.settled])
             if not rules.is_as_written(entry, present):
-                volume.delete(path, present)
-    volume.sync_changes()
+                found[path] = present
+    return found
 
 
 def _candidates(volume: ImageFileAccess, entries: Mapping[str, Entry]) -> Iterator[str]:

@@ -221,16 +221,19 @@ def test_the_last_write_of_the_old_task_wins_also_after_a_crash(tmp_path, one, t
 
 def test_a_pid_file_is_no_write_and_is_deleted_unless_it_is_the_images(tmp_path):
     shipped = {"example.pid": "1", "tmp/server.pid": "2"}
-    data = make_volume(tmp_path / "volume", make_image(tmp_path / "image", shipped))
+    image = make_image(tmp_path / "image", shipped)
+    data = make_volume(tmp_path / "volume", image)
     write(data, {"app.pid": "7", "tmp/server.pid": "8"})
+    (data / "tmp/server.pid").chmod(0o666)
     assert (is_written(data), ImageFiles(data).edited_texts()) == (False, [])
-    ImageFiles(data).drop_pid_files()
-    assert (read(data), is_written(data)) == ({"example.pid": "1"}, False)
+    ImageFiles(data).reset_pid_files(image)
+    assert (read(data), is_written(data)) == (shipped, False)
+    assert (data / "tmp/server.pid").stat().st_mode & 0o777 == 0o666
 
     data_files = {"plant.pid": "diagram" * 100, "app.log": "1", "run/pid": "1"}
     write(data, data_files | {"run/pids/worker.pid": "9"})
-    ImageFiles(data).drop_pid_files()
-    assert read(data) == data_files | {"example.pid": "1"}
+    ImageFiles(data).reset_pid_files(image)
+    assert read(data) == data_files | shipped
 
 
 def test_a_mode_that_a_task_has_set_stays(data, two):
