@@ -18,6 +18,7 @@ from common.model.task import ContainerSpec
 
 EDIT_PREFIX = "image:"  # in `TaskStatus.kept_files`, before an image's file that a task has changed
 HELD_PREFIX = "held:"  # there, before an image's file that a written database has not got
+APART_PREFIX = "apart:"  # there, before a volume in which the task has its own directory
 COUNT_MAX = 32  # the most anonymous volumes that are kept for one service
 _NAME_MAX = 200  # restores and moves add an ending
 _ORIGIN = "shoal.anonymous"

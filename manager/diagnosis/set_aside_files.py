@@ -4,12 +4,13 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from common.model.audit import sanitize_audit_text
-from common.model.remedy import Remedy, command
+from common.model.remedy import OR, Remedy, command
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.model.volume import FAILED_RELEASE, SET_ASIDE, VolumeRecord
 from common.volumes.anonymous_volumes import HELD_PREFIX
 from manager.store.view import View
+from manager.verdicts import last_writes
 from manager.volume_rules import records
 from manager.volume_rules.nodes_with_copies import node_name_for_copy
 
@@ -32,8 +33,15 @@ def warnings(view: View, service: Service) -> Iterator[str]:
             "task has written. Keep data out of the image with .dockerignore, and other files out "
             "of the database's directory"
         )
+    name = service.spec.name
+    if paths := last_writes.open_paths(tasks):
+        yield (
+            f"the old task of {name} is still stopping. If it writes to "
+            f"{', '.join(map(sanitize_audit_text, paths))}, the new one will restart on those "
+            f"files, and its own are set aside; then see: shoal why {name}"
+        )
     for files in of_service(view, service):
-        yield f"{service.spec.name} {files.text}"
+        yield f"{name} {files.text}; see: shoal why {name}"
 
 
 def of_service(view: View, service: Service) -> Iterator[SetAsideFiles]:
@@ -59,7 +67,12 @@ def _has_failed_attempt(view: View, service: Service) -> bool:
 def _describe(view: View, record: VolumeRecord, what: str) -> Iterator[SetAsideFiles]:
     for copy in records.existing_copies(record):
         node = node_name_for_copy(view, copy)
+        shell = command("run", "--rm", "-it", "-v", f"{record.id}:/files:ro", "busybox")
         yield SetAsideFiles(
             f"runs without {what}; they are in volume {record.id} on {node}",
-            "if you need none of them: " + command("volume", "rm", "--node", node, record.id),
+            f"to read them in /files, run on {node}: "
+            + shell
+            + OR
+            + "if you need none of them: "
+            + command("volume", "rm", "--node", node, record.id),
         )

@@ -46,7 +46,7 @@ from manager.specs import defaults, extensions, revisions
 from manager.specs.long_running_services import must_keep_running
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.view import View
-from manager.verdicts import crash_loops, outside_causes, successors, timeouts
+from manager.verdicts import crash_loops, last_writes, outside_causes, successors, timeouts
 from manager.volume_rules import homes, records
 
 _CRASH_WATCH = dt.timedelta(seconds=30)  # a slower crash loop is not waited out
@@ -411,6 +411,9 @@ def _evaluate_long_running(
         return ServiceProgress(f"{text}: {_BOOTING}", ProgressState.LIVE, _BOOTING)
     if watched:
         text = f"{text}; waiting {task_watch.STABLE.seconds} s to see that they stay up"
+        return ServiceProgress(text, ProgressState.LIVE)
+    if now is not None and last_writes.are_awaited(everything, now):
+        text = f"{text}; waiting for the old task to stop, as it may save files"
         return ServiceProgress(text, ProgressState.LIVE)
     if excused:
         text = f"{text}, {excused} waiting for a node that is away"

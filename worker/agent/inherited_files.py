@@ -18,7 +18,7 @@ from common.model.mounts import Mount
 from common.model.task import Task
 from common.protocol.api_socket import SOCKET
 from common.volumes import anonymous_volumes
-from common.volumes.anonymous_volumes import EDIT_PREFIX, HELD_PREFIX
+from common.volumes.anonymous_volumes import APART_PREFIX, EDIT_PREFIX, HELD_PREFIX
 from common.volumes.image_settings import ImageSettings, telling_variables
 from common.volumes.service_kind import classify
 from worker.agent import container_config
@@ -87,11 +87,14 @@ async def take_over(engine: "Engine", task: Task, container: Container) -> list[
     prepare = _prepare_restart if container.has_run else _prepare_first_start
     edits: list[str] = []
     held_back: list[str] = []
+    apart: list[str] = []
     for point in await prepare(engine, task, container):
         edits += await _outdated_edits(engine, task, container, point)
         paths = await engine.kept_volumes.held_back_files(point)
         held_back += (f"{point.destination}/{path}" for path in paths)
-    return _report(EDIT_PREFIX, edits) + _report(HELD_PREFIX, held_back)
+        if await engine.kept_volumes.is_split(point):
+            apart.append(APART_PREFIX + point.destination)
+    return _report(EDIT_PREFIX, edits) + _report(HELD_PREFIX, held_back) + apart
 
 
 async def _prepare_restart(engine: "Engine", task: Task, container: Container) -> list[MountPoint]:

@@ -112,6 +112,13 @@ class KeptVolumes:
         async with self._open(point) as files:
             return files.record.held_back
 
+    async def is_split(self, point: MountPoint) -> bool:
+        """Say whether an older container runs in another directory. Raises ShoalError."""
+        if not self._is_plain(point):
+            return False
+        async with self._volumes.lock(point.name):
+            return await run_in_thread_shielded(SplitVolume(self._volumes.path(point.name)).exists)
+
     async def after_end(
         self, container: Container, point: MountPoint, running: Container | None
     ) -> None:

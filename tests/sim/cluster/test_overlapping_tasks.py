@@ -72,7 +72,9 @@ async def test_the_new_task_restarts_once_on_what_the_old_one_saves(monkeypatch,
 @pytest.mark.parametrize("pause_s", [0, 4, 8, 12])
 async def test_a_release_right_after_the_first_loses_nothing(monkeypatch, pause_s):
     async with shop(monkeypatch, stop_s=7) as (cluster, _):
-        await release(cluster, "shop:2")
+        old = app(cluster)
+        await release(cluster, "shop:2", "--detach")
+        await cluster.until(lambda: old.is_stopping)
         await asyncio.sleep(pause_s)
         await release(cluster, "shop:3")
         await asyncio.sleep(40)
@@ -198,3 +200,61 @@ async def test_each_task_finds_the_pid_file_of_its_image(shipped, removes_it):
         await release(cluster, "app:1")
         await crash(cluster, app(cluster))
         assert found == [shipped, shipped]
+
+
+@pytest.mark.parametrize("stop_s", [0, 9])
+@pytest.mark.parametrize("check", [None, {"test": ["CMD", "true"], "interval": "1s"}])
+async def test_a_deployment_outlasts_the_restart_and_names_its_files(monkeypatch, stop_s, check):
+    async with shop(monkeypatch, stop_s=stop_s) as (cluster, _):
+        service = {"image": "shop:2", "deploy": {"labels": ROUTE}}
+        service |= {"healthcheck": check} if check else {}
+        output = await deploy(cluster, "s", {"app": service})
+        assert (app(cluster).is_up, app(cluster).orders) == (True, "first")
+        assert "s_app-data.set-aside on m1" in output
+
+
+async def test_a_release_fails_if_it_cannot_read_what_the_old_task_saves(monkeypatch):
+    def load(process):
+        process.orders = ""
+        if process.path("/data/orders").exists():
+            process.exit_after(0.5, 1)
+
+    async with shop(monkeypatch, stop_s=9) as (cluster, _):
+        cluster.registry.push("shop:4", Program(boot_s=2, on_start=load), volumes=("/data",))
+        await release(cluster, "shop:4", code=1)
+
+
+@pytest.mark.parametrize("written", ["never", "before", "meanwhile"])
+async def test_a_long_stop_is_awaited_only_if_files_are_at_stake(written):
+    def write_once_stopping():
+        if old.is_stopping:
+            old.write("/data/orders", "first")
+        return old.is_stopping
+
+    def version(number):
+        order = {"update_config": {"order": "start-first"}}
+        return {"app": {"image": f"app:{number}", "stop_grace_period": "5m", "deploy": order}}
+
+    async with simulated_cluster() as cluster:
+        for image in ("app:1", "app:2"):
+            cluster.registry.push(image, Program(stop_s=50), volumes=("/data",))
+        await deploy(cluster, "s", version(1))
+        old = app(cluster)
+        if written == "before":
+            old.write("/data/orders", "first")
+        async with asyncio.TaskGroup() as group:
+            if written == "meanwhile":
+                group.create_task(cluster.until(write_once_stopping))
+            output = await deploy(cluster, "s", version(2))
+        assert old.is_running == (written != "meanwhile")
+        assert ("will restart" in output) == (written == "never")
+        assert "they are in volume" not in output
+        if written == "meanwhile":
+            assert app(cluster).read("/data/orders") == "first"
+
+
+async def test_why_shows_how_to_read_what_was_set_aside(monkeypatch):
+    async with shop(monkeypatch) as (cluster, _):
+        assert "shoal why s_app" in await release(cluster, "shop:2")
+        await asyncio.sleep(30)
+        assert "-v s_app-data.set-aside:/files:ro" in (await cluster.attempt("why s_app")).output

@@ -66,6 +66,9 @@ class SplitVolume:
             self._untried.unlink()
             atomic_files.sync_directory(self._directory)
 
+    def exists(self) -> bool:
+        return self._owners.exists()
+
     def is_untried(self) -> bool:
         return self._untried.exists()
 
