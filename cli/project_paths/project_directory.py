@@ -70,6 +70,7 @@ class ReadRequest(NamedTuple):
     is_compared: bool = False  # the leader will compare it with deployed files
     former_files: Collection[str] = ()  # what it had before it was unmounted, named as if sent
     uses: Sequence[RelativeMount] = ()  # empty if the cluster takes no links into other mounts
+    prefers_copies: bool = False  # such a link is followed if the project has its files
 
 
 class ProjectDirectory:
@@ -229,6 +230,7 @@ class _Walk:
         self._decision = request.decision
         self._inner = request.inner
         self._uses = request.uses
+        self._prefers_copies = request.prefers_copies
         self._git = git
         self._bounds = bounds
         self._servers = servers
@@ -337,7 +339,8 @@ class _Walk:
         name = _relative_name(link, self.source)
         answers = [leads_into_other_mount(use, name, target) for use in self._uses]
         has_copy = link.exists() and _is_within(link, self._bounds)
-        return any(answers) and (all(answers) or not has_copy)
+        wants_copy = self._prefers_copies or not all(answers)
+        return any(answers) and not (wants_copy and has_copy)
 
     def is_database(self, entry: Path) -> bool:
         """Whether `entry` is a database, and not reference data that the stack only reads."""

@@ -90,6 +90,7 @@ def resolve_relative_mounts(
         reports_modes=bool(deployed.release) and not is_older(deployed.release, MODES_RELEASE),
         keeps_outer_links=bool(deployed.release)
         and not is_older(deployed.release, OUTER_LINKS_RELEASE),
+        has_old_nodes=not deployed.history.get("TakesOuterLinks", False),
     )
     if keep_files and uses and not deployed.checks_losses:
         raise Invalid(
@@ -114,6 +115,7 @@ class _Options(NamedTuple):
     is_extended: bool  # the cluster takes links, owners and private directories
     reports_modes: bool
     keeps_outer_links: bool  # the cluster takes links into other mounts
+    has_old_nodes: bool  # some of its nodes do not take them yet
 
     def new_choices(self, decisions: Mapping[str, MountDecision]) -> dict[str, str]:
         """Return the choices to apply. What the file still states does not undo a later flag."""
@@ -386,6 +388,7 @@ class _Paths:
             is_compared=has_files and self._options.leader_compares,
             former_files=self._deployed.former_files.get(path, ()),
             uses=self._uses[path] if self._options.keeps_outer_links else (),
+            prefers_copies=self._options.has_old_nodes,
         )
         files = self._checkout.read_files(request)
         self._check_approved(request, files)

@@ -90,7 +90,7 @@ from manager.queries import pull_credentials
 from manager.queries.stacks import stack_objects
 from manager.routes import protection_warnings, proxy_service
 from manager.store.change import PROVISIONAL
-from manager.store.node_version_checks import cluster_supports
+from manager.store.node_version_checks import cluster_supports, nodes_support
 from manager.store.store import Store, Tx, View
 from manager.verdicts import progress, task_waits
 from manager.verdicts.failure_tracker import RolloutFailure
@@ -111,6 +111,7 @@ class DeploymentHistory(Model, frozen=True, kw_only=True):
     takes_project_files: bool = False
     checks_losses: bool = False
     release: str = ""  # as which the cluster works
+    takes_outer_links: bool = False  # all nodes take links into other mounts
     advised_rollback_to: int = 0  # an earlier one, if `rollback_to` has failed after its release
     without_images: tuple[int, ...] = ()  # only on request: no node has their built images
 
@@ -172,6 +173,7 @@ class Deployments:
                 takes_project_files=True,
                 checks_losses=True,
                 release=next((cluster.release for cluster in whole.all(Cluster)), VERSION),
+                takes_outer_links=nodes_support(whole, "outer_links"),
             )
 
         return await run_cpu_bound(sum(len(one.packed) for one in found) // 8, read)

@@ -41,3 +41,12 @@ def check_node_releases(view: View, feature: str) -> None:
                 f"{gate.purpose} need release {gate.release} on all nodes: install release "
                 f"{gate.release} on {node.description.hostname or node.id} first"
             )
+
+
+def nodes_support(view: View, feature: str) -> bool:
+    """Say whether `check_node_releases` passes."""
+    try:
+        check_node_releases(view, feature)
+    except Conflict:
+        return False
+    return True

@@ -183,12 +183,24 @@ async def test_a_link_into_another_mount_stays_a_link(target):
         assert "Nothing differs" in await deploy(cluster, "shop", services, volumes=["uploads"])
 
 
-async def test_a_link_into_another_mount_waits_for_the_release_of_all_nodes():
-    def downgrade(tx):
-        [node] = (one for one in tx.find(Node) if one.description.hostname == "w1")
-        engine = replace(node.description.engine, engine_version="0.8.0")
-        tx.put(replace(node, description=replace(node.description, engine=engine)))
+def downgrade(tx):
+    [node] = (one for one in tx.find(Node) if one.description.hostname == "w1")
+    engine = replace(node.description.engine, engine_version="0.8.0")
+    tx.put(replace(node, description=replace(node.description, engine=engine)))
 
+
+async def test_a_link_with_files_is_followed_until_all_nodes_take_it():
+    services = {"web": {"image": "web:1", "volumes": [PUBLIC, UPLOADS]}}
+    async with simulated_cluster(workers=1) as cluster:
+        link_storage(cluster, "../storage/app/public")
+        await cluster.manager.store.update(downgrade)
+        await deploy(cluster, "shop", services, volumes=["uploads"])
+        copy = only_process(cluster, "shop_web").path("/var/www/public") / "storage"
+        assert not copy.is_symlink()
+        assert (copy / "local.png").read_text() == "local"
+
+
+async def test_a_link_into_another_mount_waits_for_the_release_of_all_nodes():
     services = {"web": {"image": "web:1", "volumes": [PUBLIC, UPLOADS]}}
     async with simulated_cluster(workers=1) as cluster:
         link_storage(cluster, "/var/www/storage/app/public")
