@@ -40,7 +40,7 @@ from manager.orchestrator.reconcile_state import (
     should_run,
 )
 from manager.orchestrator.replicated import NEW_PER_PASS
-from manager.specs import extensions
+from manager.specs import extensions, revisions
 from manager.specs.extensions import JobSchedule
 from manager.store.store import View
 
@@ -233,8 +233,8 @@ def plan_global_job(context: ServiceContext, task_plan: TaskPlan, nodes: Iterabl
     has_ended = all(
         _is_done(slot) or (not slot.active and has_exited(slot.latest_task)) for slot in current
     )
-    is_changed = any(t.spec_version != service.spec_version for slot in current for t in slot.tasks)
-    if has_ended and is_changed and extensions.parse_stored(service.spec).schedule is not None:
+    is_scheduled = extensions.parse_stored(service.spec).schedule is not None
+    if has_ended and is_scheduled and _is_changed_since_start(service, current):
         return
     end = job_time_limit.job_deadline(context)
     if has_ended and current and end is not None and end <= context.now:
@@ -244,6 +244,14 @@ def plan_global_job(context: ServiceContext, task_plan: TaskPlan, nodes: Iterabl
     for node in nodes:
         if node.id not in tried and accepts_new_task(context.service.spec, node):
             fill_slot(context, task_plan, node.id, slots.get(node.id))
+
+
+def _is_changed_since_start(service: Service, run: list[Slot]) -> bool:
+    if run:
+        return any(task.spec_version != service.spec_version for slot in run for task in slot.tasks)
+    # The run has found no node, or its tasks were deleted with their node.
+    started_at = (service.job_status or JobStatus()).last_execution
+    return started_at is not None and revisions.current_revision(service).at > started_at
 
 
 def _has_given_up(context: ServiceContext, slot: Slot) -> bool:

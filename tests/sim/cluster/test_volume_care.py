@@ -189,3 +189,22 @@ async def test_volumes_are_listed_and_removed_through_any_manager():
         assert volume_path(cluster["w1"], "shop_data").exists()
         await cluster.shoal("stack rm --volumes shop", on="m2")
         assert not volume_path(cluster["w1"], "shop_data").exists()
+
+
+async def test_the_removal_of_a_node_starts_no_backup():
+    async with simulated_cluster(workers=1) as cluster:
+        await back_up_shop(cluster)
+        await cluster["w1"].shut_down()
+        await asyncio.sleep(60)
+        await cluster.shoal("volume forget shop")
+        await cluster.until(lambda: cluster.running("shop"))
+        runs = []
+        cluster.on_start, keeper = runs.append, cluster.on_start
+        await cluster.shoal("node rm --force w1")
+        await asyncio.sleep(30)
+        assert not runs
+
+        cluster.on_start = keeper
+        only_process(cluster, "shop").write("/shop/orders", "new")
+        await cluster.shoal("service update --force shop-backup")
+        assert (cluster.shared / "latest/shop/orders").read_text() == "new"
