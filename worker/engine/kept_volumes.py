@@ -215,7 +215,7 @@ class KeptVolumes:
         name = point.name + FAILED_RELEASE
         await self._create_beside(point, name)
         async with self._volumes.lock(name):
-            is_read = any(c.has_process and uses_volume(c.record, name) for c in self._containers)
+            is_read = any(uses_volume(container.record, name) for container in self._containers)
             earlier = None if is_read else self._volumes.path(name)
             await run_in_thread_shielded(split.replace_attempt, earlier)
 

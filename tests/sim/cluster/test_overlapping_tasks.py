@@ -145,6 +145,25 @@ async def test_the_attempts_of_a_failed_release_share_one_volume():
         assert not list(volumes.glob("*.failed-release"))
 
 
+async def test_a_stopped_container_keeps_the_attempt_that_it_has_mounted():
+    attempts = itertools.count(1)
+
+    def write_log(process):
+        process.write("/data/app.log", str(next(attempts)))
+
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("app:1", volumes=("/data",))
+        broken = Program(boot_s=9, exits_after_s=1, exit_code=1, on_start=write_log)
+        cluster.registry.push("app:2", broken, volumes=("/data",))
+        await release(cluster, "app:1")
+        await release(cluster, "app:2", code=1)
+        await cluster.shoal("create -v s_app-data.failed-release:/files app:1")
+        before = copies(cluster, "app.log")
+        await asyncio.sleep(60)
+        assert copies(cluster, "app.log") == before
+        assert next(attempts) > int(before[".failed-release"]) + 2
+
+
 @pytest.mark.parametrize("is_stateful", [False, True])
 async def test_a_stale_pid_file_is_deleted_except_for_a_stateful_service(is_stateful):
     found = []
