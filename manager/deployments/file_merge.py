@@ -485,9 +485,10 @@ def _data(files: Files, name: str) -> bytes | None:
 
 
 def _link_target(name: str, link: str) -> str:
-    names = name.split("/")[:-1]
+    """Return the target's name in the project. Outside of it, that is no file's name."""
+    names = [] if link.startswith("/") else name.split("/")[:-1]
     for step in posixpath.normpath(link).split("/"):
-        if step == "..":
+        if step == ".." and names and names[-1] != "..":
             names.pop()
         elif step != ".":
             names.append(step)
