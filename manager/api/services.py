@@ -35,7 +35,13 @@ from manager.access.label_permissions import without_sources
 from manager.api import admission, ingress_network, service_warnings, sidecar_checks
 from manager.api.list_filters import Filters, Test, apply_filters, parse_filter_choice
 from manager.audit.storage import current_author
-from manager.deployments import data_losses, version_changes, volume_claims, volume_renewal
+from manager.deployments import (
+    data_losses,
+    removed_stacks,
+    version_changes,
+    volume_claims,
+    volume_renewal,
+)
 from manager.deployments.one_off_jobs import check_no_conflicting_run
 from manager.orchestrator import update, way_back
 from manager.orchestrator.cron_jobs import start_next_run
@@ -245,6 +251,7 @@ class Services:
             service = find_service(tx, ref)
             validation.check_proxy_removal(tx, service)
             mark_service_removed(tx, service)
+            removed_stacks.retire_if_empty(tx, service.spec.labels.get(extension_labels.STACK, ""))
 
         await self._store.update(write)
 
