@@ -124,8 +124,10 @@ def context_for_slot(
 ) -> ServiceContext:
     """Return the context for the task that follows `replaced`: `context`, or its `before`."""
     before = context.before
-    if before is None or slot is None:
-        return before or context
+    if before is None:
+        return context
+    if slot is None:
+        return before if context.holds_spec or _may_add_replicas(context, before) else context
     if not context.holds_spec and has_touched_files(context, slot):
         return context
     if replaced is None:
@@ -140,6 +142,20 @@ def context_for_slot(
     # The update may be the fix for these.
     keeps_failing = not is_paused and is_crash_loop(slot, replaced, context.now)
     return context if keeps_failing or replaced.status.reason in _LACKS_IMAGE else before
+
+
+def _may_add_replicas(context: ServiceContext, before: ServiceContext) -> bool:
+    """Whether the earlier spec was meant for so many replicas.
+
+    A release that adds replicas may also bring what they need, such as a volume for each.
+    """
+    service = context.service
+    previous = service.previous_spec or service.spec
+    if defaults.replicas(previous) < defaults.replicas(service.spec):
+        return False
+    sources = local_volumes.sources_by_mount_path
+    is_remounted = sources(before.service) != sources(service)
+    return not (is_remounted and local_volumes.writes_data(before.service))
 
 
 def has_touched_files(context: ServiceContext, slot: Slot) -> bool:

@@ -8,6 +8,7 @@ earlier one (`new_tasks.py`).
 """
 
 import dataclasses
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
@@ -17,9 +18,13 @@ from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec
 from manager.orchestrator import update
 from manager.orchestrator.new_tasks import has_touched_files
-from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan
-from manager.specs import revisions
+from manager.orchestrator.reconcile_state import ServiceContext, Slot, TaskPlan
+from manager.specs import local_volumes, revisions
+from manager.specs.local_volumes import ANYWHERE, VolumeScope
 from manager.store.store import View
+from manager.volume_rules import sharing
+
+_SHARED_SCOPES = (VolumeScope.SERVICE, VolumeScope.NODE)
 
 
 def rollback_target(service: Service, spec: ServiceSpec) -> ServiceSpec:
@@ -35,6 +40,8 @@ def rollback_target(service: Service, spec: ServiceSpec) -> ServiceSpec:
     if is_same or revisions.is_proven(service):
         return service.spec
     if found := revisions.last_proven(service):
+        if revisions.is_same_release(service.spec, found[1]) and not update.is_paused(service):
+            return service.spec  # a rotation is under way, and has not failed
         # Only `previous_spec` follows the rotation of secrets.
         if previous is None or not revisions.is_same_release(previous, found[1]):
             previous = found[1]
@@ -58,9 +65,22 @@ def unless_files_are_touched(context: ServiceContext, task_plan: TaskPlan) -> Se
     if context.before is None or context.holds_spec or task_plan.is_partial:
         return context
     slots = task_plan.slots().values()
-    if slots and all(has_touched_files(context, slot) for slot in slots):
+    touched = [has_touched_files(context, slot) for slot in slots]
+    if any(touched) and (all(touched) or _have_same_files(context.before.service, slots)):
         return dataclasses.replace(context, before=None)
     return context
+
+
+def _have_same_files(service: Service, slots: Iterable[Slot]) -> bool:
+    """Whether the replicas write to one directory: on their only node, or on a file server."""
+    volumes = [one for one in local_volumes.task_volumes(service, 1) if one.scope in _SHARED_SCOPES]
+    has_binds = local_volumes.has_data_binds(service.spec.task_template)
+    if any(not volume.is_plain for volume in volumes):
+        return True
+    if has_binds and sharing.policy_label(service) == ANYWHERE:
+        return True
+    nodes = {task.node_id for slot in slots for task in slot.active or slot.tasks[-1:]} - {""}
+    return len(nodes) == 1 and bool(volumes or has_binds)
 
 
 def before_update(service: Service, view: View) -> Service | None:

@@ -230,3 +230,48 @@ async def test_a_release_is_tried_on_one_replica_first(cluster, decision, image)
     assert images(cluster) == ["web:2", "web:1", "web:1"]
     await cluster.shoal(f"service {decision} web")
     assert images(cluster) == [image] * 3
+
+
+async def test_replicas_that_a_release_adds_never_get_the_old_spec(cluster):
+    await cluster.shoal(f"{CREATE} --mount source=data,target=/data web:1")
+    count = len(cluster.started)
+    mounts = "--mount-rm /data --mount-add 'source=data-{{.Task.Slot}},target=/data'"
+    await cluster.shoal(f"service update --replicas 5 {mounts} --image web:2 web")
+    assert started_since(cluster, count) == {"web:2"}
+
+
+async def test_nor_do_they_if_that_release_is_a_fix(cluster):
+    await cluster.shoal(f"{CREATE} --mount source=data,target=/data web:1")
+    await cluster.shoal(f"{UPDATE} --image web:3 {NO_ROOM} web")
+    count = len(cluster.started)
+    mounts = "--mount-rm /data --mount-add 'source=data-{{.Task.Slot}},target=/data'"
+    await cluster.shoal(
+        f"service update --replicas 5 {mounts} --reserve-memory 0 --image web:2 web"
+    )
+    assert started_since(cluster, count) == {"web:2"}
+
+
+@pytest.mark.parametrize(
+    ("source", "image"), [("data", "web:2"), ("data-{{.Task.Slot}}", "web:1")], ids=["one", "each"]
+)
+async def test_the_old_spec_never_starts_on_files_that_another_replica_has_upgraded(
+    cluster, source, image
+):
+    place = "--constraint node.hostname==w1 --update-delay 1h"
+    await cluster.shoal(f"{CREATE} --replicas 2 {place} --mount source={source},target=/data web:1")
+    await cluster.shoal(f"{UPDATE} --image web:2 web")
+    await asyncio.sleep(20)
+    assert images(cluster) == ["web:2", "web:1"]
+    cluster.running("web")[1].exit(1)
+    await asyncio.sleep(20)
+    assert images(cluster) == ["web:2", image]
+
+
+async def test_a_release_during_a_rotation_goes_back_to_the_new_secret(cluster):
+    await cluster.shoal("secret create key -", stdin="old")
+    await cluster.shoal(f"{CREATE} --replicas 2 --update-delay 1h --secret key web:1")
+    await cluster.shoal("secret update --detach key -", stdin="new")
+    await asyncio.sleep(20)
+    await cluster.attempt("service update --image web:crashes web")
+    await cluster.shoal("service rollback web")
+    assert [process.read("/run/secrets/key") for process in cluster.running("web")] == ["new"] * 2

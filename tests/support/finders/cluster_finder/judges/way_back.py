@@ -1,6 +1,7 @@
 """A rollback goes to a spec that has worked. Replicas that an update has not reached keep one."""
 
 import itertools
+import math
 from collections.abc import Iterator
 
 from tests.support.finders.cluster_finder.history import Command, History, Spec, StepEnd
@@ -70,7 +71,8 @@ def _spread(history: History, spec: Spec, end: StepEnd) -> Iterator[Finding]:
     if any(run.is_sound and end.at_s - _REFILL_S < run.ended_s <= end.at_s for run in runs):
         return
     sound = [run for run in runs if run.is_sound and run.runs_at(end.at_s)]
-    least = possible_replicas(history, spec, end) - _may_take(history, spec, end)
+    least = min(possible_replicas(history, spec, end), _old_replicas(history, spec))
+    least -= _may_take(history, spec, end)
     if len(sound) < least:
         text = f"{len(sound)} replicas of {service} work beside {spec.release}, not {least}"
         yield Finding(SPREADS, end.at_s, text)
@@ -94,11 +96,24 @@ def _keeps_old_release(history: History, spec: Spec) -> bool:
     return not is_switched_off and not is_reckless and "500" not in spec.release
 
 
-def _may_take(history: History, spec: Spec, end: StepEnd) -> int:
+def _may_take(history: History, spec: Spec, end: StepEnd) -> float:
     """Return how many replicas the update itself may have stopped."""
     runs = (run for run in history.runs_of(spec.service) if run.started_s <= end.at_s)
     if all(run.is_sound for run in runs):
         return 0
+    if has_local_data(spec) or spec.has_shared_files:
+        return math.inf  # all replicas that have the files on which it has started
     stops_first = spec.order != "start-first" or spec.is_one_per_node or spec.is_sidecar
-    has_data = has_local_data(spec) or spec.has_shared_files
-    return spec.parallelism if stops_first or has_data else 0
+    return spec.parallelism if stops_first else 0
+
+
+def _old_replicas(history: History, spec: Spec) -> float:
+    """Replicas that come with a release, and not by scaling, have only that release."""
+    specs = [one for one in history.specs_of(spec.service) if one.since_s <= spec.since_s]
+    counts = (
+        old.replicas or 0
+        for old, new in itertools.pairwise(specs)
+        if old.release != new.release and (old.replicas or 0) < (new.replicas or 0)
+        if not has_worked(history, spec.service, new.release, spec.since_s)
+    )
+    return min(counts, default=math.inf)
