@@ -65,7 +65,7 @@ class Turn:
 def _awaited_services(
     history: History, named: Collection[str], covered: Collection[str]
 ) -> list[str]:
-    """Return the services whose release would be cut off. A correction takes over all of them."""
+    """Return the services whose release would be cut off, unless this is a correction."""
     running = next(iter(history["Deployments"]), None)
     if running is None or running["State"] != "running":
         return []
@@ -76,8 +76,11 @@ def _awaited_services(
         or [step["Name"] for step in steps if step["IsChanged"]]
         or [step["Name"] for step in steps]
     )
-    is_correction = any(step["Name"] in named for step in steps)
-    return sorted(name for name in unfinished if not (is_correction and name in covered))
+    changed = {step["Name"] for step in steps if step["IsChanged"]}
+    if changed.intersection(unfinished, named):
+        return []  # the others may be waiting for the very fault that this correction mends
+    is_included = any(step["Name"] in named for step in steps)
+    return sorted(name for name in unfinished if not (is_included and name in covered))
 
 
 def _check_not_outdated(
