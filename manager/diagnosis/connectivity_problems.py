@@ -84,7 +84,7 @@ def path_warnings(
     ready = [one for one in view.find(Node) if one.status.state is NodeState.READY]
     problems = [*_lost(view, _pairs(ready)), *_closed_tunnels(view, ready, reports)]
     return [
-        "; ".join([problem.text, *problem.reasons, "see: shoal why"])
+        "; ".join([problem.text, *problem.reasons, str("see: " + command("why"))])
         for problem in problems
         if _nodes_of_users(view, services, problem.name).intersection(problem.nodes)
     ]
