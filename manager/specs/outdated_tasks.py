@@ -57,7 +57,9 @@ def matches_spec(task: Task, service: Service, spec: ServiceSpec) -> bool:
     """Whether `task` matches `spec`, wherever it should run."""
     placed = replace(task.spec, placement=spec.task_template.placement)
     staying = replace(task, spec=placed, leaving=False)
-    return not is_task_outdated(replace(service, spec=spec), staying, None)
+    if spec is not service.spec:  # the version would match the current spec's tasks with any spec
+        service = replace(service, spec=spec, spec_version=None)
+    return not is_task_outdated(service, staying, None)
 
 
 def runs_same_code(task: Task, service: Service) -> bool:
