@@ -67,11 +67,12 @@ def _has_failed_attempt(view: View, service: Service) -> bool:
 def _describe(view: View, record: VolumeRecord, what: str) -> Iterator[SetAsideFiles]:
     for copy in records.existing_copies(record):
         node = node_name_for_copy(view, copy)
-        shell = command("run", "--rm", "-it", "-v", f"{record.id}:/files:ro", "busybox")
+        mount = f"{record.id}:/files:ro"
+        listing = command("run", "--rm", "-v", mount, "busybox", "ls", "-lR", "/files")
         yield SetAsideFiles(
             f"runs without {what}; they are in volume {record.id} on {node}",
-            f"to read them in /files, run on {node}: "
-            + shell
+            f"to list them, run on {node}: "
+            + listing
             + OR
             + "if you need none of them: "
             + command("volume", "rm", "--node", node, record.id),

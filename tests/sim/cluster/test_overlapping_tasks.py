@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import re
 
 import pytest
 
@@ -276,4 +277,15 @@ async def test_why_shows_how_to_read_what_was_set_aside(monkeypatch):
     async with shop(monkeypatch) as (cluster, _):
         assert "shoal why s_app" in await release(cluster, "shop:2")
         await asyncio.sleep(30)
-        assert "-v s_app-data.set-aside:/files:ro" in (await cluster.attempt("why s_app")).output
+        said = " ".join((await cluster.attempt("why s_app")).output.split())
+        [advice] = re.findall(r"shoal (run --rm .*? ls -lR /files)", said)
+        seen = []
+        lister = Program(
+            ports=(),
+            exits_after_s=1,
+            on_start=lambda one: seen.extend(one.path("/files").iterdir()),
+        )
+        cluster.registry.push("busybox:latest", lister)
+        # Simulated containers cannot be attached to.
+        await cluster.shoal(advice.replace("run", "run --detach", 1))
+        assert [path.name for path in seen] == ["orders"]
