@@ -274,7 +274,7 @@ def _roll_back(
 
 
 def _without_file_ids(spec: dict[str, Any]) -> dict[str, Any]:
-    template = spec["TaskTemplate"]
+    template = spec.get("TaskTemplate", {})
     container = dict(template.get("ContainerSpec", {}))
     for kind in ("Secret", "Config"):
         container[f"{kind}s"] = [one | {f"{kind}ID": ""} for one in container.get(f"{kind}s") or ()]
