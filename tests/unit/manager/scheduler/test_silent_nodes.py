@@ -4,7 +4,7 @@ import pytest
 
 from common.model.volume import PublishState
 from tests.support import build
-from tests.unit.manager.scheduler.test_volume_set import set_publish_state
+from tests.unit.manager.scheduler.cluster_volumes import set_publish_state
 from tests.unit.manager.scheduler.world import World, nodes
 
 

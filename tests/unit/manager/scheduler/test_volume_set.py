@@ -15,6 +15,7 @@ from manager.scheduler.volume_set import (
     can_use_volume,
 )
 from tests.support import build
+from tests.unit.manager.scheduler.cluster_volumes import set_publish_state, volume
 from tests.unit.manager.scheduler.world import World
 
 
@@ -23,21 +24,8 @@ def world() -> World:
     return World()
 
 
-def volume(world: World, name: str = "data") -> ClusterVolume:
-    found = world.store.view().get(ClusterVolume, f"volume-{name}")
-    assert found is not None
-    return found
-
-
 def published(world: World, name: str = "data") -> dict[str, str]:
     return {each.node_id: each.state.value for each in volume(world, name).publish_status}
-
-
-async def set_publish_state(world: World, state: PublishState, name: str = "data") -> None:
-    """Act like the storage plugin and the nodes."""
-    found = volume(world, name)
-    statuses = tuple(replace(each, state=state) for each in found.publish_status)
-    await world.put(replace(found, publish_status=statuses))
 
 
 def users(*uses: tuple[str, bool]) -> TasksUsingVolume:
