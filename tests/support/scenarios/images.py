@@ -127,6 +127,8 @@ def find_release(tag: str) -> Image | None:
     image = {"wiki": _wiki(int(number)), "migrate": _migration()}.get(name) or _web()
     for trait in traits.split("-")[1:]:
         image.program = dataclasses.replace(image.program, **_TRAITS[trait])
+    if "-big" in tag:  # a layer that no other release has
+        image.config["files"] = {**image.config.get("files", {}), "/assets": tag}
     return image
 
 
@@ -142,7 +144,7 @@ def fill(registry: Registry, text: str) -> None:
 
 
 def _delay_pulls(registry: Registry, tags: list[str]) -> None:
-    """Delay the first blob of each pull. The registries of older commits have no such setting."""
+    """Delay the layer of each pull. The registries of older commits have no such setting."""
 
     async def answer_late(request: Any) -> Any:
         if request.path.rpartition("/")[2] in slow_blobs:
@@ -150,7 +152,7 @@ def _delay_pulls(registry: Registry, tags: list[str]) -> None:
         return await answer(request)
 
     manifests = (registry._contents[registry.digest_of(tag)] for tag in tags)
-    slow_blobs = {json.loads(manifest)["config"]["digest"] for manifest in manifests}
+    slow_blobs = {json.loads(manifest)["layers"][0]["digest"] for manifest in manifests}
     answer = registry._answer
     registry._answer = answer_late
 

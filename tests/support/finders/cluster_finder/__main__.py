@@ -113,7 +113,7 @@ def _save(found: _Found, directory: Path) -> Path:
     kind = found.finding.kind
     details = f"Seed {found.seed}: {found.finding.text}".splitlines()
     header = [f"{KNOWN_FAULT}{kind}", *(f"# {line}" for line in details), ""]
-    path = directory / f"{re.sub(r'[^a-z0-9]+', '-', kind).strip('-')}.txt"
+    path = directory / f"{re.sub(r'[^a-z0-9]+', '-', kind.lower()).strip('-')}.txt"
     directory.mkdir(parents=True, exist_ok=True)
     path.write_text(to_text(dataclasses.replace(found.scenario, header=header)))
     return path

@@ -187,6 +187,12 @@ class History:
             return None
         return specs[-1]
 
+    def first_asked_s(self, spec: Spec) -> float:
+        """Return when the service has first got the release of `spec`."""
+        return next(
+            one.since_s for one in self.specs_of(spec.service) if one.release == spec.release
+        )
+
     def servers(self, at_s: float) -> Iterator[Spec]:
         """Yield the services that are meant to keep running."""
         for service in dict.fromkeys(spec.service for spec in self.specs):

@@ -108,8 +108,7 @@ def _has_had_time(history: History, spec: Spec, end: StepEnd) -> bool:
 
 
 def _was_disturbed(history: History, spec: Spec) -> bool:
-    began = (one for one in history.specs_of(spec.service) if one.release == spec.release)
-    return is_disturbed(history, next(began).since_s, spec.since_s)
+    return is_disturbed(history, history.first_asked_s(spec), spec.since_s)
 
 
 def _of_why(history: History, end: StepEnd) -> Iterator[Finding]:

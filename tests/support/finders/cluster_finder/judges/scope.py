@@ -18,9 +18,9 @@ from tests.support.finders.cluster_finder.judges.expectations import (
 REPLACED = "scope: a service that no command names is changed"
 CANCELLED = "scope: a command cancels the work on a service that it does not name"
 ENV_SET = "scope: `env set` changes more than its variable"
-KINDS = (REPLACED, CANCELLED, ENV_SET)
+CUT_OFF = "scope: a correction cancels the release of another service"
+KINDS = (REPLACED, CANCELLED, CUT_OFF, ENV_SET)
 _DETACHED_S = 20  # so long the work of a detached command surely goes on
-_ROLLBACK_S = 60  # after so long, a release has started or failed
 
 
 def findings(history: History) -> Iterator[Finding]:
@@ -92,23 +92,33 @@ def _of_cancelled(history: History, command: Command) -> Iterator[Finding]:
     if is_disturbed(history, command.began_s, end.at_s):
         return
     releases = command.request.releases
+    is_accepted = command.exit_code == 0 or "was overtaken" in command.output
+    is_good = all(
+        all(map(is_sound_release, one.request.releases.values())) and not one.asks_too_much
+        for one in (command, *later)
+    )
     rolls_back = "--rollback-on-failure" in command.request.options
     since = history.commands_within(command.began_s, end.at_s)
-    corrections = (one.request for one in since if one.began_s > command.began_s)
-    if any(request.names(service) for request in corrections for service in releases):
+    others = [one.request for one in since if one.began_s > command.began_s]
+    corrections = [request for request in others if any(map(request.names, releases))]
+    if any(request.command != "stack deploy" for request in corrections):
         return
+    kind = CUT_OFF if corrections else CANCELLED
     for service, release in releases.items():
         spec = history.spec(service, end.at_s)
-        if spec is None or spec.is_job or spec.release != release:
+        if spec is None or spec.is_job:
+            continue
+        if any(request.names(service) for request in corrections):
             continue
         if is_stopped(history, service, end.at_s) or not possible_replicas(history, spec, end):
             continue
-        is_over = spec.status == "paused" or end.at_s - command.began_s > _ROLLBACK_S
+        is_over = not end.is_deploying and spec.status not in ("updating", "rollback_started")
         if has_worked(history, service, release, end.at_s) or not is_over:
             continue
-        if is_sound(spec) and all(map(is_sound_release, releases.values())):
+        is_left_broken = spec.release == release and not is_sound(spec)
+        if is_good and is_accepted and is_sound(spec):
             text = f"after {later[0]}, {release} of {command} does not start"
-            yield Finding(CANCELLED, end.at_s, text)
-        elif rolls_back and not is_sound(spec) and has_served(history, service, command.began_s):
+            yield Finding(kind, end.at_s, text)
+        elif rolls_back and is_left_broken and has_served(history, service, command.began_s):
             text = f"after {later[0]}, {release} of {command} is not rolled back"
-            yield Finding(CANCELLED, end.at_s, text)
+            yield Finding(kind, end.at_s, text)

@@ -4,7 +4,7 @@ import itertools
 import math
 from collections.abc import Iterator
 
-from tests.support.finders.cluster_finder.history import Command, History, Spec, StepEnd
+from tests.support.finders.cluster_finder.history import NEVER, Command, History, Spec, StepEnd
 from tests.support.finders.cluster_finder.judges.expectations import (
     Finding,
     has_local_data,
@@ -17,7 +17,8 @@ from tests.support.finders.cluster_finder.judges.expectations import (
 SERVICE_RETURNS = "way back: a service returns to a release that has never worked"
 STACK_RETURNS = "way back: a stack returns to a release that has never worked"
 SPREADS = "way back: a release that has never worked gets replicas that its update has not reached"
-KINDS = (SERVICE_RETURNS, STACK_RETURNS, SPREADS)
+REPEATS = "way back: `stack env` repeats a release that was rolled back"
+KINDS = (SERVICE_RETURNS, STACK_RETURNS, SPREADS, REPEATS)
 _REFILL_S = 25  # a replica that has ended may need so long to serve again
 
 
@@ -50,6 +51,8 @@ def _returns(history: History, service: str) -> Iterator[Finding]:
         if has_served(history, service, at_s):
             is_stack = any(one.request.command.startswith("stack") for one in recent)
             kind = STACK_RETURNS if is_stack and "rollback" not in new.status else SERVICE_RETURNS
+            if recent and recent[-1].request.command.startswith("stack env"):
+                kind = REPEATS
             yield Finding(kind, at_s, f"{service} goes from {old.release} to {new.release}")
 
 
@@ -70,7 +73,7 @@ def _spread(history: History, spec: Spec, end: StepEnd) -> Iterator[Finding]:
     runs = [run for run in history.runs_of(service) if run.started_s <= end.at_s]
     if any(run.is_sound and end.at_s - _REFILL_S < run.ended_s <= end.at_s for run in runs):
         return
-    sound = [run for run in runs if run.is_sound and run.runs_at(end.at_s)]
+    sound = [run for run in runs if (run.is_sound or run.up_s < NEVER) and run.runs_at(end.at_s)]
     least = min(possible_replicas(history, spec, end), _old_replicas(history, spec))
     least -= _may_take(history, spec, end)
     if len(sound) < least:
@@ -104,7 +107,10 @@ def _may_take(history: History, spec: Spec, end: StepEnd) -> float:
     if has_local_data(spec) or spec.has_shared_files:
         return math.inf  # all replicas that have the files on which it has started
     stops_first = spec.order != "start-first" or spec.is_one_per_node or spec.is_sidecar
-    return spec.parallelism if stops_first else 0
+    # An attempt on a node that is lost holds up nothing, so the update makes another one.
+    faults = history.faults_within(history.first_asked_s(spec), end.at_s)
+    hit = {run.machine for run in history.runs_of(spec.service) if run.release == spec.release}
+    return spec.parallelism + sum(fault.target in hit for fault in faults) if stops_first else 0
 
 
 def _old_replicas(history: History, spec: Spec) -> float:
