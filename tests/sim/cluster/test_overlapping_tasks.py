@@ -288,4 +288,4 @@ async def test_why_shows_how_to_read_what_was_set_aside(monkeypatch):
         cluster.registry.push("busybox:latest", lister)
         # Simulated containers cannot be attached to.
         await cluster.shoal(advice.replace("run", "run --detach", 1))
-        assert [path.name for path in seen] == ["orders"]
+        assert sorted(path.name for path in seen) == ["orders", "page"]
