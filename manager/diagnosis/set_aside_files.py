@@ -34,14 +34,15 @@ def warnings(view: View, service: Service) -> Iterator[str]:
             "of the database's directory"
         )
     name = service.spec.name
+    see_why = str("see: " + command("why", name))
     if paths := last_writes.open_paths(tasks):
         yield (
             f"the old task of {name} is still stopping. If it writes to "
             f"{', '.join(map(sanitize_audit_text, paths))}, the new one will restart on those "
-            f"files, and its own are set aside; then see: shoal why {name}"
+            f"files, and its own are set aside; then {see_why}"
         )
     for files in of_service(view, service):
-        yield f"{name} {files.text}; see: shoal why {name}"
+        yield f"{name} {files.text}; {see_why}"
 
 
 def of_service(view: View, service: Service) -> Iterator[SetAsideFiles]:
