@@ -43,8 +43,16 @@ BY_SLOT = "d-{{.Task.Slot}}"
 
 async def upgraded(disks: Disks) -> None:
     """Give the cluster the policy `anywhere`, which those from before 0.3.0 have."""
-    await disks.world.put(build.cluster(release=FLOOR))
+    services = map(without_marks, disks.world.store.view().all(Service))
+    await disks.world.put(*services, build.cluster(release=FLOOR))
     await disks.rest()
+
+
+def without_marks(service: Service) -> Service:
+    """A cluster of an earlier release knows no proven revisions."""
+    earlier = tuple(replace(one, proven_at=None) for one in service.revisions)
+    current = service.revision and replace(service.revision, proven_at=None)
+    return replace(service, revision=current, revisions=earlier)
 
 
 async def label(disks: Disks, node_id: str, **labels: str) -> None:
