@@ -163,3 +163,11 @@ def test_a_file_is_played_with_its_timeline_and_its_verdict(tmp_path, monkeypatc
     assert main([str(path)]) == 1
     assert f"BROKEN {data.TWO_WRITERS}" in capsys.readouterr().out
     assert main([str(tmp_path / "missing.txt")]) == 2
+    path.write_text("machines m1\nshoal servce ls")
+    assert main([str(path)]) == 2
+
+
+@pytest.mark.parametrize("options", ["--seeds 60-54", "--kind Truth", "--processes 0"])
+def test_a_search_that_would_try_nothing_is_refused(options):
+    with pytest.raises(SystemExit, match="2"):
+        main(options.split())

@@ -15,12 +15,14 @@ from pathlib import Path
 
 from tests.support.finders.arguments import SEEDS_HELP, parse_seeds
 from tests.support.finders.cluster_finder.generator import generate
-from tests.support.finders.cluster_finder.judges import judge
+from tests.support.finders.cluster_finder.judges import KINDS, judge
 from tests.support.finders.cluster_finder.judges.expectations import Finding
-from tests.support.finders.cluster_finder.kept import KNOWN_FAULT, known_kinds
+from tests.support.finders.cluster_finder.kept import known_kinds
 from tests.support.finders.cluster_finder.shrinking import shrink
 from tests.support.finders.cluster_finder.timeline import timeline
 from tests.support.scenarios.text_format import Scenario, ScenarioError, read, to_text
+
+_USAGE_ERROR = 2
 
 
 @dataclasses.dataclass(frozen=True)
@@ -40,6 +42,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--processes", type=int)
     parser.add_argument("--directory", type=Path, default=Path("build/cluster-finder"))
     options = parser.parse_args(arguments)
+    if not options.seeds:
+        parser.error("--seeds names no seed; write 0-0 for seed 0")
+    if options.processes is not None and options.processes < 1:
+        parser.error("--processes has to be 1 or more")
+    if not any(options.kind in kind for kind in KINDS):
+        parser.error("\n  ".join([f"no kind contains {options.kind!r}; there are:", *KINDS]))
     if not options.files:
         return _search(options)
     try:
@@ -53,6 +61,8 @@ def _replay(scenario: Scenario) -> int:
     verdict = judge(scenario)
     if verdict.history:
         print(*timeline(verdict.history), sep="\n")
+        if mistyped := [one for one in verdict.history.commands if one.exit_code == _USAGE_ERROR]:
+            raise ScenarioError(f"{mistyped[0]} is no valid command")
     for finding in verdict.findings:
         print(f"{finding.at_s:7.1f}  BROKEN {finding.kind}: {finding.text}")
     if not verdict.findings:
@@ -68,12 +78,14 @@ def _search(options: argparse.Namespace) -> int:
             if options.kind in found.finding.kind:
                 by_kind[found.finding.kind].append(found)
                 print(f"seed {found.seed}: {found.finding.kind}: {found.finding.text}", flush=True)
-        print(f"\n{len(options.seeds)} seeds have shown {len(by_kind)} kinds of finding.")
+        print(f"\nSeeds: {len(options.seeds)}. Kinds of finding: {len(by_kind)}.")
         for kind, some in sorted(by_kind.items()):
             seeds = ",".join(str(found.seed) for found in some[:8])
             print(f"{len(some):5} {kind}{' (known)' * (kind in excused)}; seeds {seeds}")
         new = [some for kind, some in sorted(by_kind.items()) if kind not in excused]
         shortest = [min(some, key=lambda found: len(to_text(found.scenario))) for some in new]
+        if shortest and not options.no_shrink:
+            print("Shrinking; each kind takes a minute or two.", flush=True)
         for found in shortest if options.no_shrink else pool.map(_shrunk, shortest):
             print(f"make cluster-finder ARGS={_save(found, options.directory)}", flush=True)
     return int(bool(new))
@@ -112,7 +124,7 @@ def _shrunk(found: _Found) -> _Found:
 def _save(found: _Found, directory: Path) -> Path:
     kind = found.finding.kind
     details = f"Seed {found.seed}: {found.finding.text}".splitlines()
-    header = [f"{KNOWN_FAULT}{kind}", *(f"# {line}" for line in details), ""]
+    header = [f"# Finding: {kind}", *(f"# {line}" for line in details), ""]
     path = directory / f"{re.sub(r'[^a-z0-9]+', '-', kind.lower()).strip('-')}.txt"
     directory.mkdir(parents=True, exist_ok=True)
     path.write_text(to_text(dataclasses.replace(found.scenario, header=header)))
