@@ -32,7 +32,12 @@ def list_files(root: Path) -> list[str]:
 
 def new_lines(root: Path, base: str) -> dict[str, set[int]]:
     """Return the numbers of the lines that `base` does not have, for each changed Python file."""
-    commit = git(root, "rev-parse", "--verify", "--end-of-options", f"{base}^{{commit}}").strip()
+    try:
+        commit = git(
+            root, "rev-parse", "--verify", "--end-of-options", f"{base}^{{commit}}"
+        ).strip()
+    except GitError as error:
+        raise GitError(f"git has no commit {base!r}; name a commit or a local branch") from error
     options = ["--unified=0", "--find-renames", "--no-color", "--no-ext-diff", "--no-prefix"]
     diff = git(root, "-c", "core.quotePath=false", "diff", *options, commit, "--", "*.py")
     found = {}
