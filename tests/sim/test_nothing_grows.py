@@ -39,6 +39,10 @@ async def test_removed_services_leave_nothing_in_memory() -> None:
                     await work.services.remove(service.id)
             await cluster.until(lambda: not cluster.view().find(Task), 10 * QUIET_S)
             await asyncio.sleep(QUIET_S)
+            # The scheduler keeps the reports of its last placement, so let that see empty nodes.
+            await cluster.shoal("service create --name last web:1")
+            await cluster.shoal("service rm last")
+            await asyncio.sleep(QUIET_S)
             agents = [machine.daemon.swarm.member._agent for machine in cluster.machines]
             skip = BOUNDED | IMAGES
             counts.append(census(cluster.manager.leader_components, *agents, skip=skip))

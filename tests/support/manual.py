@@ -40,6 +40,7 @@ LEFT_OUT = {
     r"^shoal backup ": "needs a repository, and versions of earlier days",
     r"stack port-forward": "runs until Ctrl-C: test_stack_streams.py",
     r"exec -it": "needs a terminal",
+    r"\.set-aside:": "needs a volume that two overlapping tasks have left",
 }
 
 # Pattern -> what stands for it on the lab.

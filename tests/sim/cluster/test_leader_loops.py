@@ -77,8 +77,9 @@ async def a_pending_task_starts_once_a_node_suits_it(cluster):
 
 @needs("ConstraintEnforcer")
 async def a_task_stops_when_its_node_no_longer_suits_it(cluster):
-    await start_web(cluster, "--constraint node.labels.disk!=slow")
-    await cluster.shoal("node update --label-add disk=slow m1")
+    await start_web(cluster, "--reserve-memory 6G")
+    cluster["m1"].memory //= 2
+    await cluster["m1"].restart_daemon()
     await cluster.until(lambda: not cluster.running(), 10)
 
 
@@ -103,10 +104,14 @@ async def a_release_that_crashes_later_is_marked_as_failed(cluster):
 
 
 @needs("GarbageCollector")
-async def a_stack_without_parts_loses_its_history(cluster):
-    await deploy(cluster, "services: {web: {image: 'web:1', network_mode: host}}")
-    await cluster.shoal("service rm shop_web")
-    await cluster.until(lambda: not cluster.view().find(Deployment), 30)
+async def a_removed_stack_loses_its_history_with_its_last_volume(cluster):
+    await deploy(
+        cluster, "services: {web: {image: 'web:1', volumes: ['data:/a']}}\nvolumes: {data: }"
+    )
+    await cluster.shoal("stack rm shop")
+    await asyncio.sleep(10)
+    await cluster.shoal("volume rm shop_data")
+    await cluster.until(lambda: not cluster.view().find(Deployment), 120)
 
 
 @needs("CronJobs")
