@@ -38,6 +38,9 @@ class Run:
     def runs_at(self, at_s: float) -> bool:
         return self.started_s <= at_s < self.ended_s
 
+    def runs_within(self, from_s: float, until_s: float) -> bool:
+        return self.started_s <= until_s and from_s < self.ended_s
+
     def serves_within(self, from_s: float, until_s: float) -> bool:
         return any(begin_s <= until_s and from_s < end_s for begin_s, end_s in self.served)
 
@@ -79,6 +82,8 @@ class Spec:
 class Command:
     line: str
     request: Request
+    # A deployment that waits for its turn reads the checkout again, which others may have edited.
+    later_requests: tuple[Request, ...]
     is_restricted: bool
     asks_too_much: bool  # it reserves more memory than a machine has
     began_s: float
@@ -88,6 +93,11 @@ class Command:
 
     def __str__(self) -> str:
         return f"`{self.line}`"
+
+    def releases_of(self, service: str) -> set[str]:
+        """Return those that it may have asked for."""
+        requests = (self.request, *self.later_requests)
+        return {request.releases[service] for request in requests if service in request.releases}
 
     @property
     def has_waited(self) -> bool:

@@ -131,7 +131,8 @@ class _Recorder:
         history = self.history
         events = self._player.events
         history.runs = list(self._runs.values())
-        history.commands = [_command(one) for one in events if one.action.verb in COMMAND_VERBS]
+        commands = (event for event in events if event.action.verb in COMMAND_VERBS)
+        history.commands = [_command(event, events) for event in commands]
         history.faults = list(_faults(events))
         sidecars = {spec.service for spec in history.specs if spec.is_sidecar}
         for service in sorted(sidecars):
@@ -307,12 +308,15 @@ def _count(cluster: SimulatedCluster) -> dict[str, int]:
     return counts
 
 
-def _command(event: Event) -> Command:
+def _command(event: Event, events: list[Event]) -> Command:
     line = event.action.arguments()[-1]
     assert event.exit_code is not None
+    has_queued = "Note: waiting for deployment" in event.output
+    later = (one for one in events if has_queued and event.began_s < one.began_s <= event.ended_s)
     return Command(
         line=line,
         request=read_request(line, event.compose_file),
+        later_requests=tuple(read_request(line, one.compose_file) for one in later),
         is_restricted=event.action.verb == "as",
         asks_too_much=TOO_MUCH_MEMORY in line + event.compose_file,
         began_s=event.began_s,

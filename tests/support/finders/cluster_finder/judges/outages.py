@@ -54,6 +54,7 @@ def _on_hung_nodes(history: History) -> Iterator[Finding]:
             has_local_data(spec)
             or service.endswith("_vpn")
             or _lacks_other_node(history, spec, end)
+            or _has_stopped_container(history, service, machine, at_s)
         ):
             continue
         for fault in history.faults:
@@ -61,6 +62,18 @@ def _on_hung_nodes(history: History) -> Iterator[Finding]:
             is_known = fault.began_s + _NOTICE_S < at_s < fault.ended_s - _SLACK_S
             if is_hang and is_known and not _costs_quorum(history, end, fault):
                 yield Finding(HUNG_NODE, at_s, f"{machine} gets a task of {service}")
+
+
+def _has_stopped_container(history: History, service: str, machine: str, at_s: float) -> bool:
+    """Whether `stack stop` has left a container there, whose own files a start has to get back."""
+    commands = history.commands_for(service, 0, at_s)
+    stops = [command for command in commands if command.request.command == "stack stop"]
+    runs = (run for run in history.runs_of(service) if run.started_s < at_s)
+    last_runs = {run.slot: run for run in runs}.values()
+    return bool(stops) and any(
+        run.machine == machine and run.runs_within(stops[-1].began_s, stops[-1].ended_s)
+        for run in last_runs
+    )
 
 
 def _is_comparable(history: History, spec: Spec, end: StepEnd) -> bool:

@@ -61,15 +61,16 @@ def _has_to_have_run(history: History, spec: Spec, at_s: float) -> bool:
 
 def _of_exit_code(history: History, command: Command) -> Iterator[Finding]:
     at_s = command.ended_s
-    for service, release in command.request.releases.items():
+    for service in command.request.releases:
         spec = history.spec(service, at_s)
         if spec is None or (is_stopped(history, service, at_s) and not spec.is_job):
             continue  # a stopped service only stores a change
-        has_run = any(run.release == release for run in history.runs_of(service))
-        if spec.release != release and not has_run and spec.replicas != 0:
+        asked = command.releases_of(service)
+        has_run = any(run.release in asked for run in history.runs_of(service))
+        if spec.release not in asked and not has_run and spec.replicas != 0:
             yield Finding(OVERTAKEN, at_s, f"after {command}, {service} has {spec.release}")
-        elif spec.release == release and _has_to_have_run(history, spec, at_s):
-            yield Finding(EXIT_CODE, at_s, f"after {command}, {release} has not run")
+        elif spec.release in asked and _has_to_have_run(history, spec, at_s):
+            yield Finding(EXIT_CODE, at_s, f"after {command}, {spec.release} has not run")
 
 
 def _of_drain(history: History, command: Command) -> Iterator[Finding]:

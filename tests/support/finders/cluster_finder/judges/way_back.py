@@ -59,7 +59,7 @@ def _returns(history: History, service: str) -> Iterator[Finding]:
 def _asks(history: History, command: Command, spec: Spec, left_s: dict[str, float]) -> bool:
     """Whether `command` asks for the release, and has not yet got it."""
     is_new = command.began_s >= left_s.get(spec.release, 0) - 1
-    return is_new and command.request.releases.get(spec.service) == spec.release
+    return is_new and spec.release in command.releases_of(spec.service)
 
 
 def _spread(history: History, spec: Spec, end: StepEnd) -> Iterator[Finding]:
