@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from cli.client.errors import CliError, ExitCodeUnknown, MalformedResponse
-from cli.command_table import COMMANDS, SHORT_FORMS
+from cli.command_table import COMMANDS, SECTIONS, SHORT_FORMS, START
 from cli.commands.lazy_loading import load_command
 from cli.flags.command_suggestions import (
     missing_container_names,
@@ -118,8 +118,9 @@ class _Commands(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands with their help, and the names of the short forms without help."""
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, text) for name, (_, text) in COMMANDS.items()])
+        for heading, commands in SECTIONS.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name, text) for name, (_, text) in commands.items()])
         with formatter.section("Short forms of commands in `shoal container` and `shoal image`"):
             formatter.write_text(", ".join(SHORT_FORMS))
 
@@ -161,7 +162,11 @@ def _print_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None
         ctx.exit()
 
 
-@click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(
+    cls=_Commands,
+    help=f"Run containers on a cluster of machines.\n\n{START}",
+    context_settings={"help_option_names": ["-h", "--help"]},
+)
 @click.option(
     "-v",
     "--version",
@@ -205,7 +210,6 @@ def shoal(
     tlscert: str,
     tlskey: str,
 ) -> None:
-    """Run containers on a cluster of machines."""
     from cli.client.client import Client  # the help needs none of them
     from cli.client.hosts import default_host, split_hosts
 

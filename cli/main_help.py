@@ -6,13 +6,15 @@ A test compares the text with click's.
 import os
 import sys
 
-from cli.command_table import COMMANDS, SHORT_FORMS
+from cli.command_table import SECTIONS, SHORT_FORMS, START
 
 _COLUMNS = 80  # click's text is the same in all terminals that have at least as many
-_OPTIONS = """\
+_OPTIONS = f"""\
 Usage: shoal [OPTIONS] COMMAND [ARGS]...
 
   Run containers on a cluster of machines.
+
+  {START}
 
 Options:
   -v, --version     Show the version and exit.
@@ -51,10 +53,15 @@ def _is_narrow() -> bool:
 def _text() -> str:
     import textwrap  # imported here, because all other commands import this module, too
 
-    width = max(map(len, COMMANDS))
-    commands = "".join(f"  {name:{width}}  {text}\n" for name, (_, text) in COMMANDS.items())
+    sections = "".join(_section(heading, commands) for heading, commands in SECTIONS.items())
     short = textwrap.indent(textwrap.fill(", ".join(SHORT_FORMS), _COLUMNS - 4), "  ")
     return (
-        f"{_OPTIONS}\nCommands:\n{commands}\n"
+        f"{_OPTIONS}\n{sections}"
         f"Short forms of commands in `shoal container` and `shoal image`:\n{short}\n"
     )
+
+
+def _section(heading: str, commands: dict[str, tuple[str, str]]) -> str:
+    width = max(map(len, commands))
+    rows = "".join(f"  {name:{width}}  {text}\n" for name, (_, text) in commands.items())
+    return f"{heading}:\n{rows}\n"

@@ -47,11 +47,29 @@ _COMMANDS = {
     "env": "stacks.stack_env",
     "run": "stacks.stack_run:run_in_stack",
 }
+# Heading in the help -> its commands
+_SECTIONS = {
+    "Deploy": ("deploy", "plan", "config", "env", "history", "rollback"),
+    "Show": ("ls", "services", "ps", "logs", "inspect", "outdated"),
+    "Work in a service": ("exec", "run", "cp", "port-forward", "reset-password"),
+    "Stop, start and remove": ("stop", "start", "restart", "kill", "rm"),
+}
 
 
-@click.group(commands=LazyCommands("stack", _COMMANDS))
+class _StackCommands(click.Group):
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        for heading, names in _SECTIONS.items():
+            rows = [(name, self.commands[name].get_short_help_str(100)) for name in names]
+            with formatter.section(heading):
+                formatter.write_dl(rows)
+
+
+@click.group(cls=_StackCommands, commands=LazyCommands("stack", _COMMANDS))
 def stack() -> None:
-    """Deploy, show and remove stacks from compose files."""
+    """Deploy, show and remove stacks from compose files.
+
+    Start with `shoal stack deploy NAME` in the directory of your compose file.
+    """
 
 
 stack.add_command(deploy)

@@ -19,7 +19,7 @@ from cli.commands.stacks.stack_deployments import (
     git_user_name,
     waiting_options,
 )
-from cli.commands.stacks.stack_name import optional_stack_argument
+from cli.commands.stacks.stack_name import default_stack, optional_stack_argument
 from cli.deploy import consent, preflight, variable_change
 from cli.deploy.shown_notes import earlier_digests
 from cli.deploy.stored_project import load_stored_project
@@ -100,11 +100,14 @@ def _origin(item: Mapping[str, Any]) -> str:
 
 @env.command("get")
 @_file_option
-@_stack_argument
+@click.argument("stacks", metavar="[STACK]", nargs=-1)  # a single word is then the NAME
 @click.argument("name", metavar="NAME")
 @pass_client
-def get_variable(client: Client, file: str | None, stack: str, name: str) -> None:
+def get_variable(client: Client, file: str | None, stacks: tuple[str, ...], name: str) -> None:
     """Print the value of a variable."""
+    if len(stacks) > 1:
+        raise click.UsageError("name one stack and one variable")
+    stack = stacks[0] if stacks else default_stack(client)
     inputs = _read(client, stack)[1]
     values = _values_by_name(inputs).get(name, {})
     if file is not None:

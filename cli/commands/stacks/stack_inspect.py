@@ -8,7 +8,7 @@ import click
 
 from cli.client.client import Client
 from cli.client.errors import ApiError, CliError
-from cli.commands.stacks.stack_name import project_stack
+from cli.commands.stacks.stack_name import default_stack
 from cli.output.command_helpers import inspect_each, pass_client, text_format_option
 from cli.output.views.stack_decisions import format_decisions
 from common.reason_codes import Reason
@@ -24,7 +24,7 @@ def inspect(client: Client, output: str, names: tuple[str, ...]) -> None:
     Each line has its source, and what overrides it: a flag of `stack deploy`, a key or label in the
     compose file, or a command. The values of variables and secrets are never shown.
     """
-    names = names or (project_stack(),)
+    names = names or (default_stack(client),)
     client.require_shoal_daemon()
     find = functools.partial(_fetch, client)
     if output == "text":

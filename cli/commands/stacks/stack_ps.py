@@ -7,7 +7,7 @@ import click
 
 from cli.client.client import Client
 from cli.commands.services.service import ingress_ports
-from cli.commands.stacks.stack_name import project_stack
+from cli.commands.stacks.stack_name import default_stack
 from cli.commands.stacks.stack_services import fetch_stack_services, select_services
 from cli.flags import flag_types
 from cli.flags.compose_flags import ignored_flags
@@ -37,7 +37,7 @@ def ps(
     In a pipe, `stack ps STACK` has the columns of `docker stack ps`. Templates can always use
     .Health and .Published.
     """
-    stack = project_stack() if name is None else name
+    stack = default_stack(client) if name is None else name
     services = select_services(fetch_stack_services(client, stack), stack, names)
     ports = {service["ID"]: ingress_ports(service) for service in services}
     filters = {**(flag_types.parse_filters(wanted) or {}), "service": list(ports)}

@@ -34,12 +34,32 @@ async def started_by(cluster, step):
     return [process.service.removeprefix("shop_") for process in cluster.started[before:]]
 
 
+async def test_readers_take_the_only_stack_unless_the_project_names_one():
+    readers = ("ps", "services", "logs", "history", "inspect", "env ls", "env export", "env get A")
+    web = {"web": {"image": "web:1"}}
+    async with simulated_cluster() as cluster:
+        await deploy(cluster, "shop", web)
+        await cluster.shoal("stack env set shop A=1")
+        for command in readers:
+            assert "Using the only stack, shop." in await output_of(cluster, f"stack {command}")
+        for command in ("deploy", "plan", "stop", "kill", "restart", "rm", "env get shop A B"):
+            await output_of(cluster, f"stack {command}", code=2)
+        await output_of(cluster, "stack ps web", code=1)
+
+        cluster.write({".env": "COMPOSE_PROJECT_NAME=blog\n"})
+        assert "blog" in await output_of(cluster, "stack ps", code=1)
+
+        cluster.write({".env": ""})
+        await deploy(cluster, "blog", web)
+        for command in readers:
+            assert "stacks: blog, shop" in await output_of(cluster, f"stack {command}", code=2)
+
+
 async def test_ps_shows_health_and_ports_and_readers_take_the_name_from_the_project():
     db = {"image": "db:1", "healthcheck": CHECK, "deploy": {"labels": {"shoal.stateful": "on"}}}
     async with simulated_cluster() as cluster:
         assert "name the STACK" in await output_of(cluster, "stack ps", code=2)
         await deploy(cluster, "shop", {"db": db, "web": {"image": "web:1", "ports": ["8080:80"]}})
-        assert "name the STACK" in await output_of(cluster, "stack logs", code=2)
 
         heading, *rows = (await output_of(cluster, "stack ps shop")).splitlines()
         assert heading.endswith("PORTS")

@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import pty
+import re
 import socketserver
 import subprocess
 import sys
@@ -41,6 +42,13 @@ def test_the_table_of_commands_agrees_with_the_commands() -> None:
     assert {name: command.get_short_help_str(60) for name, command in found.items()} == texts
     names = {"ps", "images", "rmi", *found["container"].commands, *found["image"].commands}
     assert sorted(names - {"ls", "prune", *COMMANDS}) == list(SHORT_FORMS)
+
+
+def test_the_help_of_stack_lists_each_command_once(capsys) -> None:
+    shoal.main(["stack", "--help"], "shoal", standalone_mode=False)
+    listed = re.findall(r"^  ([a-z-]+)  ", capsys.readouterr().out, re.MULTILINE)
+    commands = shoal.get_command(click.Context(shoal), "stack").commands
+    assert sorted(listed) == sorted(name for name in commands if not commands[name].hidden)
 
 
 def modules_of(*words: str) -> set[str]:
