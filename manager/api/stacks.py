@@ -44,6 +44,7 @@ from manager.deployments import (
     pinned_versions,
     project_files,
     proven_specs,
+    removed_dumps,
     removed_stacks,
     version_changes,
 )
@@ -198,6 +199,12 @@ class Stacks:
             stack = replace(stack, inputs=inputs, file_origins=None, credentials={})
             found = _with_removed_services(view, replace(found, removed=stack))
         return found
+
+    def list_outdated_dumps(self, name: str) -> Sequence[str]:
+        """Return the volumes that the command deletes after the removal of a stack."""
+        view = self._whole()
+        is_reader = removed_stacks.readable_stack(view, name) is not None
+        return removed_dumps.outdated(view, name) if is_reader else []
 
     def get_earlier_release(self, name: str, number: int) -> StackSummary:
         """Return a stack as deployment `number` had it, with the services in `pending`.

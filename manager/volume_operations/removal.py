@@ -14,6 +14,7 @@ from common.protocol.local_volumes import REMOVE, VolumeRequest
 from common.waiting import at_most
 from manager.access.stack_ownership import admin_only_error
 from manager.api.nodes import find_node
+from manager.deployments import removed_dumps
 from manager.queries.nodes import node_removal_commands, unique_name_or_id
 from manager.store.store import Store, Tx, View
 from manager.volume_operations import copy_listing, sizes
@@ -78,7 +79,7 @@ def select_copies_to_remove(
         _check_moves(view, copy)
         _check_services(view, copy, keeps_stopped=bool(stack), is_alone=bool(node))
     for copy in found:
-        if not (skips_absent and _is_absent_old_copy(copy)):
+        if not (skips_absent and _is_absent_old_copy(view, copy)):
             _check_node(view, copy, caller)
     return found
 
@@ -126,9 +127,11 @@ def _check_services(
         )
 
 
-def _is_absent_old_copy(copy: VolumeCopyInfo) -> bool:
-    is_absent = copy.node_state not in ("ready", "removed")
-    return is_absent and copy.state in ("left behind", "older", "set aside")
+def _is_absent_old_copy(view: View, copy: VolumeCopyInfo) -> bool:
+    if copy.node_state in ("ready", "removed"):
+        return False
+    is_old = copy.state in ("left behind", "older", "set aside")
+    return is_old or removed_dumps.is_dump(view, copy.stack, copy.name)
 
 
 def _check_node(view: View, copy: VolumeCopyInfo, caller: Caller | None) -> None:
@@ -228,7 +231,7 @@ class VolumeRemoval:
         )
 
     def _is_skipped(self, copy: VolumeCopyInfo) -> bool:
-        return self._skips_absent and _is_absent_old_copy(copy)
+        return self._skips_absent and _is_absent_old_copy(self._store.view(), copy)
 
     async def _remove(self, copy: VolumeCopyInfo) -> str:
         """Remove one copy. Return a warning, or ""."""

@@ -103,15 +103,20 @@ def remove_keeping_volumes(client: Client, stack: str) -> None:
     remedy = f"To remove them with their files: shoal stack rm --volumes {stack}"
     variables = _stored_variables(client, stack)
     try:
-        keeps_variables = _remove_objects(client, stack)
+        answer = _remove_objects(client, stack)
     except _StackNotFound as error:
         if own:
             text = f"stack {stack} not found, but its volumes: {_places(own)}. {remedy}"
             raise _StackNotFound(error.status, text) from None
         raise
+    for name in answer.get("OutdatedDumps", ()):
+        with contextlib.suppress(ApiError):  # it is named below, and the next removal tries again
+            volume_copies.remove(client, name, stack=stack, force=True)
+            click.echo(fmt.replace_control_chars(f"- remove volume {name} (an older Redis dump)"))
+            own = [copy for copy in own if copy["Volume"] != name]
     if own:
         click.echo(f"Note: these volumes stay: {_places(own)}. {remedy}", err=True)
-    if keeps_variables:
+    if answer.get("KeepsVariables"):
         _note_kept(stack)
     elif not own or client.get("/shoal/whoami")["Role"] == "admin":
         # A restricted role may be unable to see variables that still exist, so it does not always
@@ -174,8 +179,8 @@ def _confirm(own: Copies, stack: str) -> None:
         raise ApiError(HTTPStatus.CONFLICT, f"stack {stack} and its volumes were not removed")
 
 
-def _remove_objects(client: Client, stack: str) -> bool:
-    """Remove the stack, print its objects, and return whether its variables stay.
+def _remove_objects(client: Client, stack: str) -> dict[str, Any]:
+    """Remove the stack, print its objects, and return the daemon's answer.
 
     Raises _StackNotFound, or another ApiError.
     """
@@ -186,7 +191,7 @@ def _remove_objects(client: Client, stack: str) -> bool:
             raise _StackNotFound(error.status, str(error)) from error
         raise
     show_object_changes(answer["Parts"])
-    return bool(answer.get("KeepsVariables"))
+    return dict(answer)
 
 
 def _fetch_stored(client: Client, stack: str) -> dict[str, Any]:

@@ -365,6 +365,8 @@ class StackRoutes:
         answer: dict[str, object] = {"Parts": await stacks.remove(name)}
         if (removed := stacks.get_removed(name)) is not None and removed.leftover is not None:
             answer["KeepsVariables"] = True
+        if dumps := stacks.list_outdated_dumps(name):
+            answer["OutdatedDumps"] = dumps
         return json_response(answer)
 
 
