@@ -36,7 +36,7 @@ class Reason(enum.StrEnum):
 
     # A task waits on its node.
     VOLUME_IN_USE = enum.auto()
-    AWAITING_DISK = enum.auto()  # its predecessor has filled the disk; only nodes of 0.6.0
+    AWAITING_DISK = enum.auto()  # only in statuses that nodes of 0.6.0 have left
     AWAITING_OWNER = enum.auto()  # it is a sidecar, and the container with its network is not up
     AWAITING_FILES = enum.auto()  # its node starts it again, on other files
     AWAITING_PORT = enum.auto()

@@ -54,8 +54,7 @@ def delete_files_remedies(view: View, tasks: Iterable[Task]) -> list[Words]:
     """Return how to get at the files of those of `tasks` that have filled a disk."""
     ways: dict[str, Words] = {}
     for task in tasks:
-        is_waiting = task.status.reason is Reason.AWAITING_DISK and task.desired_state.to_run
-        if not is_waiting and task.status.reason is not Reason.DISK_EVICTED:
+        if task.status.reason is not Reason.DISK_EVICTED:
             continue
         service = view.get(Service, task.service_id)
         mounts = task.spec.container_spec.mounts if task.spec.container_spec else ()

@@ -89,8 +89,6 @@ def _causes(survey: PlacementAnalyzer, service: Service, tasks: Sequence[Task]) 
         said = f"{group[0].status.err} ({format_count(len(group), 'task')})"
         yield Advice((said, *found.reasons), found.ways, found.passes)
     yield from _on_lost_nodes(view, service, tasks)
-    if blocked := [task for task in waiting if task.status.reason is Reason.AWAITING_DISK]:
-        yield _explain_awaiting_disk(view, service, blocked[0])
     if (ended := last_exited_task(view, service, tasks)) is not None:
         yield explain_task_exit(view, service, tasks, ended)
     if stuck := [t for t in tasks if t.desired_state.to_run and _is_never_healthy(t)]:
@@ -178,18 +176,6 @@ def explain_dependencies(survey: PlacementAnalyzer, service: Service) -> Advice:
         queue += filter(None, further)
     names = format_names(found.spec.name for found in unmet.values() if found is not None)
     return Advice((), (f"wait until {names or 'the other service'} is ready",), passes=True)
-
-
-def _explain_awaiting_disk(view: View, service: Service, task: Task) -> Advice:
-    node = view.get(Node, task.node_id)
-    place = hostname_or_id(node) if node is not None else "its node"
-    ways = (
-        *failure_advice.delete_files_remedies(view, [task]),
-        f"free disk space on {place}, and it starts by itself",
-        "start it at once, although it may fill the disk again: "
-        + service_update_command(service, "--force"),
-    )
-    return Advice((f"its next task waits for disk space on {place}",), ways)
 
 
 def _is_never_healthy(task: Task) -> bool:

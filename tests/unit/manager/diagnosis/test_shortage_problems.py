@@ -69,13 +69,6 @@ async def fill_disk(cluster):
     await cluster.describe("m1", warnings=("a disk is full: shop_up has filled volume uploads",))
 
 
-async def await_disk(cluster, name):
-    """Store the status that nodes of earlier releases have reported after an eviction."""
-    task = cluster.store.view().get(Task, part(cluster, name).task_id)
-    status = TaskStatus(state=TaskState.READY, reason_code=Reason.AWAITING_DISK)
-    await cluster.store.update(lambda tx: tx.put(replace(task, status=status)))
-
-
 def part(cluster, name, before=0, now=0):
     view = cluster.store.view()
     [service] = view.find(Service, name=name)
@@ -187,15 +180,6 @@ async def test_a_kill_for_memory_is_not_blamed_on_a_disk(shop):
     assert said(after) == said(before)
 
 
-async def test_a_task_that_waits_after_its_eviction_is_told_how_to_start(shop):
-    await shop.run(f"service create --name a {ON_M1} web:1")
-    await await_disk(shop, "a")
-    [problem] = await shop.problems()
-    assert problem["Severity"] == "error"
-    assert problem["Remedy"].startswith("free disk space on m1")
-    assert ways(problem) == [["service update --force a"]]
-
-
 async def release_that_fits_only_alone(shop, flags=""):
     """Return the service and its killed task."""
     await shop.run(f"service create --name a --update-order start-first {flags} {ON_M1} web:1")
@@ -251,10 +235,11 @@ async def test_why_first_offers_to_delete_files_in_the_volume_that_a_task_has_fi
     await shop.run(f"service create --name shop_up {STACK}=shop {mount} {ON_M1} web:1")
     up = part(shop, "shop_up")
     await fill_disk(shop)
-    await await_disk(shop, "shop_up")
+    evicted = TaskStatus(state=TaskState.FAILED, reason_code=Reason.DISK_EVICTED)
+    await shop.put(replace(shop.store.view().get(Task, up.task_id), status=evicted))
     await suffer(shop, ShortageKind.DISK_EVICTION, victim=up, grower=up)
     problems = await shop.problems()
-    assert {problem["Name"] for problem in problems} == {"m1", "shop_up"}
+    assert {problem["Name"] for problem in problems} == {"m1"}
     for problem in problems:
         assert problem["Remedy"].startswith("delete files in /uploads")
         assert ways(problem)[0] == ["stack run --entrypoint sh shop up"]
