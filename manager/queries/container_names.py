@@ -8,15 +8,18 @@ from collections.abc import Collection, Iterator, Sequence
 
 from common.compose.stack_labels import CONTAINER_NAME
 from common.model.caller_context import non_admin_caller
-from common.model.extension_labels import STACK
 from common.model.network import Network
 from common.model.service import Service
 from common.model.stack import Stack
 from common.model.volume import VolumeRecord
-from common.protocol.endpoint_table import CLAIMED_NAME, OWNED_NAME
+from manager.queries.name_claims import (
+    aliases_on,
+    claimed_name,
+    is_external,
+    stack_of,
+    unlabeled_name,
+)
 from manager.store.view import View
-
-_LENGTH_MAX = 63  # of a label in DNS
 
 
 def decide_owners(view: View, network: Network, before: Collection[Service] = ()) -> dict[str, str]:
@@ -28,9 +31,9 @@ def decide_owners(view: View, network: Network, before: Collection[Service] = ()
     services.sort(key=lambda service: (service.created_at, service.id))
     claimants: dict[str, Service] = {}
     for service in services:
-        if name := _claim(service, network):
+        if name := claimed_name(service, network):
             claimants.setdefault(name, service)
-    in_use = {(_unlabeled_name(service), _stack(service)) for service in services}
+    in_use = {(unlabeled_name(service), stack_of(service)) for service in services}
     owners = {
         name: stack
         for name, stack in network.container_names.items()
@@ -38,16 +41,17 @@ def decide_owners(view: View, network: Network, before: Collection[Service] = ()
     }
     for name, claimant in claimants.items():
         if name not in owners:
-            first, *others = _present_users(view, network, services, claimant) or {_stack(claimant)}
+            users = _present_users(view, network, services, claimant)
+            first, *others = users or {stack_of(claimant)}
             if not others:  # an alias that several stacks share goes on leading to all of them
                 owners[name] = first
         elif successor := _successor(network, services, name, owners[name]):
             owners[name] = successor
         elif _is_forgotten(view, owners[name]) and _takes_over(network, services, name, before):
-            owners[name] = _stack(claimant)
+            owners[name] = stack_of(claimant)
     for service in services:
         if service.spec.name.lower() in owners:
-            owners[service.spec.name.lower()] = _stack(service)
+            owners[service.spec.name.lower()] = stack_of(service)
     return owners
 
 
@@ -57,16 +61,16 @@ def _successor(network: Network, services: Sequence[Service], name: str, owner: 
     It must have the name as an alias, too. Otherwise, a rename in production would send visitors
     to a staging that had none.
     """
-    claimant, *rivals = (service for service in services if _claim(service, network) == name)
-    aliases = _aliases(claimant, network)
+    claimant, *rivals = (service for service in services if claimed_name(service, network) == name)
+    aliases = aliases_on(claimant, network)
     if rivals or name not in aliases:
         return ""
     has_renamed = any(
-        _claim(service, network) and _aliases(service, network)[:1] == aliases[:1]
+        claimed_name(service, network) and aliases_on(service, network)[:1] == aliases[:1]
         for service in services
-        if _stack(service) == owner
+        if stack_of(service) == owner
     )
-    return _stack(claimant) if has_renamed else ""
+    return stack_of(claimant) if has_renamed else ""
 
 
 def _takes_over(
@@ -76,20 +80,10 @@ def _takes_over(
 
     An older alias says nothing: a staging has it from production's file.
     """
-    claimant, *rivals = (service for service in services if _claim(service, network) == name)
-    has_lacked = any(old.id == claimant.id and name not in _aliases(old, network) for old in before)
-    return not rivals and has_lacked and name in _aliases(claimant, network)
-
-
-def table_aliases(service: Service, network: Network) -> tuple[str, ...]:
-    """Return the aliases by which the endpoint table has the container name of `service`."""
-    claim = _claim(service, network)
-    aliases = [CLAIMED_NAME + claim] if claim else []
-    if network.container_names:
-        name = claim or _unlabeled_name(service)
-        if network.container_names.get(name) == _stack(service):
-            aliases.append(OWNED_NAME + name)
-    return tuple(aliases)
+    claimant, *rivals = (service for service in services if claimed_name(service, network) == name)
+    earlier = (old for old in before if old.id == claimant.id)
+    has_lacked = any(name not in aliases_on(old, network) for old in earlier)
+    return not rivals and has_lacked and name in aliases_on(claimant, network)
 
 
 def warnings(view: View, service: Service) -> Iterator[str]:
@@ -104,22 +98,23 @@ def warnings(view: View, service: Service) -> Iterator[str]:
 def claims_on_removed_stacks(view: View, network: Network) -> Iterator[tuple[Service, str]]:
     """Yield (service, name) for each container name that a removed stack still blocks."""
     for service in view.find(Service, network=network.id) if network.container_names else ():
-        name = _claim(service, network)
+        name = claimed_name(service, network)
         owner = network.container_names.get(name)
-        if owner and not view.has(Service, stack=owner) and name not in _aliases(service, network):
+        is_removed = owner and not view.has(Service, stack=owner)
+        if is_removed and name not in aliases_on(service, network):
             yield service, name
 
 
 def _obstacle(view: View, service: Service, network: Network, name: str) -> str:
     """Return why `name` does not lead to `service` on `network`, with the remedy, or ""."""
-    is_alias = name in _aliases(service, network)
+    is_alias = name in aliases_on(service, network)
     place = f"on network {network.spec.name}"
-    if "." in name and not is_alias and _is_external(service, network):
+    if "." in name and not is_alias and is_external(service, network):
         return f"has a dot, so it resolves {place} only if you add it to aliases: there"
-    if not _claim(service, network):
+    if not claimed_name(service, network):
         return ""
     owner = decide_owners(view, network).get(name)
-    if owner == _stack(service):
+    if owner == stack_of(service):
         return ""
     remedy = f"use the name {service.spec.name} there, or choose another container_name"
     if owner is None:
@@ -134,7 +129,7 @@ def _obstacle(view: View, service: Service, network: Network, name: str) -> str:
             f"returns to the removed stack {owner} {place} if that is deployed again; to keep "
             "the name here, deploy that stack only with another container_name"
         )
-    if any(_claim(member, network) == name for member in members):
+    if any(claimed_name(member, network) == name for member in members):
         remedy += ". To move the name here, give that stack another container_name"
         remedy += "" if is_alias else f", and add {name} to this service's aliases:"
     elif not members and not is_alias:
@@ -143,63 +138,28 @@ def _obstacle(view: View, service: Service, network: Network, name: str) -> str:
     return f"is taken by {other} {place}; {remedy}"
 
 
-def _claim(service: Service, network: Network) -> str:
-    """Return the name that `service` asks for on `network`, or ""."""
-    name = service.spec.labels.get(CONTAINER_NAME, "").lower()
-    # With a dot, it could hide a public name, tasks.SERVICE or SERVICE.NETWORK.
-    if not name or "." in name or len(name) > _LENGTH_MAX:
-        return ""
-    return name if _is_external(service, network) else ""
-
-
-def _is_external(service: Service, network: Network) -> bool:
-    """Whether the compose file of `service` has `network` as an external overlay network."""
-    is_foreign = network.spec.labels.get(STACK) != _stack(service)
-    return is_foreign and not network.is_node_local and bool(_aliases(service, network))
-
-
 def _present_users(
     view: View, network: Network, services: Sequence[Service], claimant: Service
 ) -> set[str]:
     """Return the stacks that already use the name that `claimant` asks for."""
-    name = _claim(claimant, network)
+    name = claimed_name(claimant, network)
     if named := view.find(Service, name=name):
-        return {_stack(named[0])}
+        return {stack_of(named[0])}
     prefix, separator, _ = name.partition("_")
     if separator and _is_down(view, prefix):
         return {prefix}
     stacks = set()
     for service in services:
-        aliases = _aliases(service, network)
+        aliases = aliases_on(service, network)
         container = service.spec.task_template.container_spec
         is_earlier_twin = (
             service.created_at < claimant.created_at
-            and aliases[:1] == _aliases(claimant, network)[:1]
-            and _unlabeled_name(service) == name
+            and aliases[:1] == aliases_on(claimant, network)[:1]
+            and unlabeled_name(service) == name
         )
         if is_earlier_twin or name in aliases or (container and container.hostname.lower() == name):
-            stacks.add(_stack(service))
+            stacks.add(stack_of(service))
     return stacks
-
-
-def _unlabeled_name(service: Service) -> str:
-    """Return the container name in a spec from before 0.8.0, as after a rollback, or "".
-
-    It is the second alias on the stack's own networks.
-    """
-    if CONTAINER_NAME in service.spec.labels:
-        return ""
-    attachments = service.spec.task_template.networks
-    return next((alias.lower() for each in attachments for alias in each.aliases[1:2]), "")
-
-
-def _aliases(service: Service, network: Network) -> list[str]:
-    return [
-        alias.lower()
-        for attachment in service.spec.task_template.networks
-        if attachment.target == network.id
-        for alias in attachment.aliases
-    ]
 
 
 def _is_down(view: View, stack: str) -> bool:
@@ -211,7 +171,3 @@ def _is_forgotten(view: View, stack: str) -> bool:
     """Whether `stack` is removed, and has left no volumes."""
     has_remains = view.has(Service, stack=stack) or view.has(VolumeRecord, stack=stack)
     return bool(stack) and not has_remains
-
-
-def _stack(service: Service) -> str:
-    return service.spec.labels.get(STACK, "")

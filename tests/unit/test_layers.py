@@ -71,6 +71,13 @@ CORE = [
     "worker.failure_warnings",
     "worker.prune_protection",
     "worker.signals",
+    # The files of an image in a volume follow the same rules as those of a project.
+    "worker.volumes.project_files.project_file_access",
+    "worker.volumes.project_files.project_file_record",
+    "worker.volumes.project_files.project_file_rules",
+    # The labels in which the platform writes its decisions into a spec
+    "common.compose.stack_labels",
+    "common.model.project_mounts",
 ]
 # What is built on the core. The modules of `common` that are not listed serve both sides.
 PLATFORM = [
@@ -101,7 +108,6 @@ PLATFORM = [
     "worker.probes",
     # projects
     "common.compose",
-    "common.model.project_mounts",
     "manager.queries.container_names",
     "manager.queries.ephemeral_data",
     "manager.queries.kept_files",
@@ -109,9 +115,7 @@ PLATFORM = [
     "manager.volume_rules.sibling_services",
     "manager.volume_rules.stack_boundaries",
     "manager.volume_rules.stale_dumps",
-    "manager.volume_rules.unwritten_volumes",
     "worker.projects",
-    "worker.volumes.image_files",
     "worker.volumes.project_files",
     # routes
     "common.model.certificates",
@@ -154,7 +158,6 @@ CORE_IMPORTS_OF_PLATFORM = {
         "common.model.stack",
         "common.protocol.route_table",
     },
-    "manager.dispatcher.assignments.endpoint_tracker": {"manager.queries.container_names"},
     "manager.dispatcher.assignments.previews": {"common.model.stack"},
     "manager.dispatcher.requests.one_off_runs": {"common.model.stack_run"},
     "manager.dispatcher.store_watcher": {"common.model.stack"},
@@ -163,16 +166,10 @@ CORE_IMPORTS_OF_PLATFORM = {
     "manager.orchestrator.rebalance": {"manager.queries.kept_files"},
     "manager.orchestrator.service_conflicts": {"manager.routes.validation"},
     "manager.orchestrator.task_reaper": {"manager.queries.kept_files"},
-    "manager.orchestrator.volume_home_reconciler": {"manager.volume_rules.unwritten_volumes"},
     "manager.queries.group_majority": {"common.model.remedy"},
-    "manager.queries.sidecars": {"common.compose.stack_labels"},
-    "manager.scheduler.data_locality": {
-        "manager.volume_rules.stack_boundaries",
-        "manager.volume_rules.unwritten_volumes",
-    },
+    "manager.scheduler.data_locality": {"manager.volume_rules.stack_boundaries"},
     "manager.scheduler.scheduler": {"manager.volume_rules.missing_bind_sources"},
     "manager.specs.extensions": {"common.model.route_label", "common.protocol.route_options"},
-    "manager.specs.host_paths": {"common.model.project_mounts"},
     "manager.specs.outdated_tasks": {"common.model.route_label"},
     "manager.store.tables": {
         "common.model.alert",
@@ -181,34 +178,17 @@ CORE_IMPORTS_OF_PLATFORM = {
         "common.model.deployment",
         "common.model.stack",
     },
-    "manager.volume_rules.homes": {"manager.volume_rules.unwritten_volumes"},
     "manager.volume_rules.newer_copies": {"common.model.remedy"},
     "manager.volume_rules.record_updates": {
         "common.model.stack",
         "manager.volume_rules.stack_boundaries",
-        "manager.volume_rules.unwritten_volumes",
     },
     "manager.volume_rules.replica_changes": {"manager.volume_rules.remedies"},
-    "worker.agent.task_images": {"common.compose.stack_labels"},
-    "worker.agent.task_secrets": {"common.model.project_mounts"},
-    "worker.engine.container_create": {
-        "worker.volumes.image_files.image_file_sync",
-        "worker.volumes.image_files.image_tree",
-    },
-    "worker.engine.kept_volumes": {
-        "worker.volumes.image_files.image_file_sync",
-        "worker.volumes.image_files.image_tree",
-        "worker.volumes.image_files.split_volume",
-    },
-    "worker.engine.task_journals": {"common.model.project_mounts"},
     "worker.pressure.disk_guard": {"common.model.alert"},
     "worker.pressure.disk_reclaim": {"common.model.alert"},
     "worker.pressure.memory_kills": {"common.model.alert"},
     "worker.pressure.shortage_log": {"common.model.alert"},
-    "worker.volumes.move_receiver": {"worker.volumes.project_files.project_file_record"},
-    "worker.volumes.move_sender": {"worker.volumes.project_files.project_file_record"},
     "worker.volumes.request_handler": {"common.protocol.backups"},
-    "worker.volumes.volume_service": {"worker.volumes.project_files.project_file_record"},
 }
 
 

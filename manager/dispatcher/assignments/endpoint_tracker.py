@@ -22,7 +22,7 @@ from manager.dispatcher.assignments.route_source import RouteSource
 from manager.dispatcher.assignments.task_index import TaskIndex, discard_from_index
 from manager.dispatcher.assignments.task_names import NO_NAMES, TaskNames, task_names
 from manager.dispatcher.assignments.unreachable_tasks import AllowedTraffic
-from manager.queries import container_names
+from manager.queries import name_claims
 
 
 class EndpointTracker:
@@ -174,7 +174,7 @@ class EndpointTracker:
             )
 
         def aliases(network_id: str) -> tuple[str, ...]:
-            own = container_names.table_aliases(service, self._networks[network_id])
+            own = name_claims.table_aliases(service, self._networks[network_id])
             return own + sidecar_entries.owner_aliases(partners, network_id)
 
         entries = endpoint_entries.service_entries(service, self._network_id, stays_on, aliases)
