@@ -96,7 +96,7 @@ def fill_slot(
     context: ServiceContext, task_plan: TaskPlan, key: SlotKey, slot: Slot | None
 ) -> None:
     """Plan a task for an empty slot. It waits for old tasks of the slot that still run."""
-    tasks = slot.tasks if slot is not None else ()
+    tasks = _without_cancelled_attempts(slot.tasks if slot is not None else ())
     if (served := _stopped_old_task(context, tasks)) is not None:
         tasks = (served,)
     replaced = next((task for task in reversed(tasks) if not has_exited(task)), None)
@@ -109,6 +109,19 @@ def fill_slot(
     if last is not None and last.was_stopped:
         is_changed = is_task_outdated(context.service, last, context.node(last.node_id))
         task_plan.put(replace(task, resumes=not is_changed))
+
+
+def _without_cancelled_attempts(tasks: Sequence[Task]) -> Sequence[Task]:
+    """Leave out the younger tasks that were given up before `stack stop` stopped an older one."""
+    stopped = next((task for task in reversed(tasks) if task.was_stopped), None)
+    if stopped is None:
+        return tasks
+    # The node of `stopped` may report its end only after the start.
+    return [
+        task
+        for task in tasks
+        if by_age(task) <= by_age(stopped) or task.resumes or task.created_at >= stopped.updated_at
+    ]
 
 
 def _stopped_old_task(context: ServiceContext, tasks: Sequence[Task]) -> Task | None:

@@ -287,8 +287,12 @@ def _place(
 
 
 def _before(view: View, task: Task) -> Task | None:
+    """Return the task whose place `task` takes."""
     earlier = reversed(view.find(Task, slot=(task.service_id, task.slot)))
-    return next(filter(was_ever_placed, earlier), None)
+    placed = filter(was_ever_placed, earlier)
+    if task.resumes:  # the attempts of an update are younger, and may have been elsewhere
+        return max(placed, key=lambda old: (old.was_stopped, old.spec == task.spec), default=None)
+    return next(placed, None)
 
 
 def _is_rebalanced(view: View, task: Task) -> bool:
