@@ -327,6 +327,8 @@ class TaskStatus(Model, frozen=True, kw_only=True):
     listening_ports: tuple[int, ...] | None = None
     # For how long it was running, if it has ended. Managers before 0.6.0 drop it.
     ran_s: float = 0.0
+    # The part of that which a failed worker has spent on its boot. Managers before 0.9.0 drop it.
+    boot_s: float = 0.0
     # Read these through `reason` and `blocking_resource`: earlier releases neither set nor keep
     # them.
     reason_code: str = ""

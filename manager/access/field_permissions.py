@@ -188,7 +188,7 @@ VISIBLE: dict[type[Struct], FieldPermissions] = {kind: WRITTEN[kind] for kind in
     task.TaskStatus: FieldPermissions(
         "timestamp state container_status port_status node_address boot_id",
         "message err reason_code reason_subject image_volumes image_env kept_files ran_s"
-        " listening_ports anonymous_volumes unwritten_volumes",
+        " boot_s listening_ports anonymous_volumes unwritten_volumes",
     ),
     task.ContainerStatus: FieldPermissions("container_id pid exit_code"),
     task.PortStatus: FieldPermissions("ports"),

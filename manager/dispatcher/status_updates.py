@@ -9,11 +9,13 @@ The slots of an update then advance together, and share their writes.
 """
 
 import asyncio
+import datetime as dt
 from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 
 import msgspec
 
+from common.health import boot_watch
 from common.health.listening_ports import PORTS_MAX
 from common.model.node import Node
 from common.model.task import Task, TaskState, TaskStatus
@@ -61,11 +63,24 @@ def mark_reboot(status: TaskStatus, node: Node | None) -> TaskStatus:
     return msgspec.structs.replace(status, reason_code=Reason.RESTARTING.value)
 
 
-def _with_run_time(old: TaskStatus, new: TaskStatus) -> TaskStatus:
-    ran_s = 0.0
-    if old.state is TaskState.RUNNING and new.state.has_ended:
-        ran_s = max((new.timestamp - old.timestamp).total_seconds(), 0.0)
-    return msgspec.structs.replace(new, ran_s=ran_s)
+def with_run_time(task: Task, new: TaskStatus, now: dt.datetime) -> TaskStatus:
+    """Return `new`, the next status of `task`. If that is its end, say for how long it has run."""
+    ran_s = boot_s = 0.0
+    if task.status.state is TaskState.RUNNING and new.state.has_ended:
+        ran_s = max((new.timestamp - task.status.timestamp).total_seconds(), 0.0)
+        if new.state is TaskState.FAILED and boot_watch.is_watched(task):
+            boot_s = _boot_time(task, ran_s, now)
+    return msgspec.structs.replace(new, ran_s=ran_s, boot_s=boot_s)
+
+
+def _boot_time(task: Task, ran_s: float, now: dt.datetime) -> float:
+    """Return how much of `ran_s` was a boot. The report of its end is the last change of `task`."""
+    if task.status.reason is Reason.BOOTING:
+        return ran_s
+    if task.status.reason is Reason.HEALTHY or task.leaving or not task.desired_state.to_run:
+        return 0.0
+    boot_s = ran_s - (now - task.updated_at).total_seconds()
+    return boot_s if 0 < boot_s <= boot_watch.STARVED_MAX_S else 0.0  # no boot ends later
 
 
 def store_statuses(
@@ -91,7 +106,7 @@ def store_statuses(
                 # stored.
                 reason = old.reason if old.reason in RUN_STOPPED else Reason.OTHER
                 status = status.with_cause(Cause(reason, old.err))
-            tx.put(msgspec.structs.replace(task, status=_with_run_time(old, status)))
+            tx.put(msgspec.structs.replace(task, status=with_run_time(task, status, tx.now)))
     return []
 
 

@@ -40,7 +40,6 @@ from manager.orchestrator import (
     sidecar_tasks,
     stop_order,
     stopped_services,
-    task_watch,
     unavailable_nodes,
     update,
     update_failures,
@@ -137,8 +136,6 @@ class Orchestrator:
         self._wake: dict[str, dt.datetime] = {}
         self._updating: dict[str, None] = {}  # ids of services with an update in progress
         self._stopping_later: dict[str, None] = {}  # ids of services that wait for their dependents
-        # Service id -> `ServiceContext.ran`.
-        self._ran: dict[str, dict[str, dt.timedelta]] = {}
         self._dependency_index = DependencyIndex()
         self._group_index = GroupIndex()
         # Service id -> its `SlotTracker`. Only large services have one.
@@ -149,7 +146,7 @@ class Orchestrator:
 
     def load_state(self, view: View) -> Iterator[None]:
         self._dirty = {}
-        self._nodes, self._wake, self._ran, self._trackers, self._settled = {}, {}, {}, {}, {}
+        self._nodes, self._wake, self._trackers, self._settled = {}, {}, {}, {}
         self._came_back = False
         self._updating = {}
         self._stopping_later = {}
@@ -305,7 +302,6 @@ class Orchestrator:
             silent_nodes=self._silent_nodes,
             capacity=unavailable_nodes.remaining_capacity(view, service),
             log_driver=default_log_driver(next(iter(view.find(Cluster)), None)),
-            ran=self._ran.get(service.id, {}),
             waits_for=Cause(waits.tasks_reason, waits.tasks),
             update_waits_for=Cause(waits.update_reason, waits.update),
             can_start=functools.partial(graceful_drain.can_start, view, service),
@@ -425,7 +421,7 @@ class Orchestrator:
         if action == "remove":
             self._dependency_index.remove(service.id)
             self._group_index.remove(service.id)
-            for memory in (self._dirty, self._wake, self._ran, self._trackers, self._updating):
+            for memory in (self._dirty, self._wake, self._trackers, self._updating):
                 memory.pop(service.id, None)
             return
         self._dependency_index.put(service)
@@ -433,7 +429,6 @@ class Orchestrator:
             self._updating[service.id] = None
         else:
             self._updating.pop(service.id, None)
-            self._ran.pop(service.id, None)
         self._dirty[service.id] = None
 
     def _observe_task(self, task: Task, event: Event) -> None:
@@ -444,11 +439,9 @@ class Orchestrator:
         if isinstance(old, Task) and event.action == "update":
             state, before = task.status.state, old.status.state
             is_overdue = old.status.reason is not task.status.reason in START_FAILED
-            was_booting = old.status.reason is Reason.BOOTING
-            has_booted = was_booting and task.status.reason is not Reason.BOOTING
             # The status of an update may still quote why the task had no node.
             has_found_node = bool(old.status.err) and state.has_node and not before.has_node
-            has_news = is_overdue or has_booted or has_found_node or _may_end_trial(old, task)
+            has_news = is_overdue or has_found_node or _runs_differently(old, task)
             if has_news or (task.leaving and not old.leaving):
                 self._dirty[task.service_id] = None
                 self._note(task)
@@ -462,28 +455,23 @@ class Orchestrator:
             frees = _lets_old_stop(old, task, is_updating=task.service_id in self._updating)
             if state is before and task.desired_state is old.desired_state and not frees:
                 return
-            if state.has_ended and not before.has_ended:
-                ran = self._ran.setdefault(task.service_id, {})
-                ran[task.id] = task_watch.watched_time(old, task)
             if task.desired_state is old.desired_state and not frees:
                 tracker = self._trackers.get(task.service_id)
                 awaited = tracker is None or tracker.is_waiting_for(task)
                 if state < TaskState.RUNNING or (state is TaskState.RUNNING and not awaited):
                     return
-        if event.action == "remove":
-            self._ran.get(task.service_id, {}).pop(task.id, None)
-            if should_run(task):
-                # Without this task, its slot may no longer exist, so the service needs a full pass.
-                self._trackers.pop(task.service_id, None)
+        if event.action == "remove" and should_run(task):
+            # Without this task, its slot may no longer exist, so the service needs a full pass.
+            self._trackers.pop(task.service_id, None)
         self._dirty[task.service_id] = None
         self._note(task)
 
 
-def _may_end_trial(old: Task, task: Task) -> bool:
-    """Whether a task that stays in the state RUNNING was rejected, or is being restarted."""
-    if task.status.state is not TaskState.RUNNING:
+def _runs_differently(old: Task, task: Task) -> bool:
+    """Whether a task that stays RUNNING was rejected, has booted, or went down or up."""
+    if not old.status.state is task.status.state is TaskState.RUNNING:
         return False
-    return task.front_error != old.front_error or (old.status.is_up and not task.status.is_up)
+    return task.front_error != old.front_error or task.status.reason is not old.status.reason
 
 
 def _lets_old_stop(old: Task, task: Task, *, is_updating: bool) -> bool:

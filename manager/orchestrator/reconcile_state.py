@@ -42,8 +42,6 @@ class ServiceContext:
 
     - `waits_for`: why new tasks have to wait; empty if they need not wait
     - `update_waits_for`: why the update has to wait; empty if it need not wait
-    - `ran`: id of an ended task -> time from its last report of the state RUNNING to its end; 0 if
-      there was no such report. It has only the tasks whose end this leader has seen
     - `before`: the same data with the spec from before the update, while slots that the update has
       not reached get that (`way_back.py`)
     - `holds_spec`: True if the update waits for a migration, so that its spec must not start
@@ -64,7 +62,6 @@ class ServiceContext:
     now: dt.datetime
     new_id: Callable[[], str]
     log_driver: LogDriver | None = None
-    ran: Mapping[str, dt.timedelta] = dataclasses.field(default_factory=dict)
     waits_for: Cause = NO_CAUSE
     update_waits_for: Cause = NO_CAUSE
     before: "ServiceContext | None" = None

@@ -7,7 +7,7 @@ from common.health import boot_watch
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.reason_codes import Reason
-from manager.orchestrator.reconcile_state import should_run, unexpired_deadline
+from manager.orchestrator.reconcile_state import unexpired_deadline
 from manager.specs.long_running_services import must_keep_running
 
 # A task without a health check has to run for so long, as in the docker command.
@@ -68,21 +68,9 @@ def has_proved_its_spec(task: Task, now: dt.datetime) -> bool:
     return (now - running_since(task)).total_seconds() >= boot_watch.BOOT_MAX_S
 
 
-def watched_time(before: Task, ended: Task) -> dt.timedelta:
+def watched_time(ended: Task) -> dt.timedelta:
     """Return how long a task has run. A worker's crash counts from the end of its boot."""
-    if before.status.state is not TaskState.RUNNING:
-        return dt.timedelta()
-    ran = ended.status.timestamp - before.status.timestamp
-    if ended.status.state is not TaskState.FAILED or not boot_watch.is_watched(before):
-        return ran
-    if before.status.reason is Reason.BOOTING:
-        return dt.timedelta()
-    if before.status.reason is Reason.HEALTHY or before.leaving or not should_run(before):
-        return ran
-    since_last_change = ended.updated_at - before.updated_at  # see `watch_end`
-    if ran - since_last_change > _BOOT_LIMIT:  # an update this late cannot mark the end of startup
-        return ran
-    return min(ran, since_last_change)
+    return dt.timedelta(seconds=ended.status.ran_s - ended.status.boot_s)
 
 
 def watch_end(

@@ -1,8 +1,4 @@
-"""Says from the tasks of a slot whether an update has to replace it, waits for it, or has failed.
-
-Only the leader that saw a task end knows how long the task had run. A later leader assumes that the
-task began to run as late as `_overdue_at` allows.
-"""
+"""Says from a slot's tasks whether an update has to replace it, waits for it, or has failed."""
 
 import datetime as dt
 from collections.abc import Iterable, Iterator
@@ -147,19 +143,15 @@ def failed_task(context: ServiceContext, slot: Slot) -> Task | None:
         is_earlier = task.created_at < since and task.status.state >= TaskState.RUNNING
         if is_earlier or is_outdated(context, task):
             continue
-        if _has_exited_early(context, task, since) and not _is_done(context.service, task):
+        if _has_exited_early(context.service, task) and not _is_done(context.service, task):
             return None if tight_updates.gets_second_try(context, slot, task, since) else task
         if _is_overdue(context, slot, task):
             return task
     return None
 
 
-def _has_exited_early(context: ServiceContext, task: Task, since: dt.datetime) -> bool:
-    """Whether `task` has exited within the `monitor` time of an update begun at `since`."""
-    if not has_exited(task):
-        return False
-    ran = context.ran.get(task.id, task.status.timestamp - _overdue_at(task, since))
-    return ran <= rules_of(context.service).monitor
+def _has_exited_early(service: Service, task: Task) -> bool:
+    return has_exited(task) and task_watch.watched_time(task) <= rules_of(service).monitor
 
 
 def _is_done(service: Service, task: Task) -> bool:

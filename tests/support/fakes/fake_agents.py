@@ -16,6 +16,7 @@ from common.model.task import Task, TaskState, TaskStatus
 from manager.control import loop as control
 from manager.control.loop import Loop
 from manager.deployments.compose_rules import ComposeRules
+from manager.dispatcher.status_updates import with_run_time
 from manager.orchestrator.constraint_enforcer import ConstraintEnforcer
 from manager.orchestrator.orchestrator import Orchestrator
 from manager.orchestrator.task_reaper import Reaper
@@ -96,10 +97,7 @@ class FakeAgents:
             # Like `status_updates.py`, keep the reason for which a manager has stopped the task.
             err = task.status.err if state is TaskState.SHUTDOWN else ""
             status = TaskStatus(state=state, err=err, timestamp=LoopClock().now())
-            if (task.status.state, state) == (TaskState.RUNNING, TaskState.SHUTDOWN):
-                ran = status.timestamp - task.status.timestamp
-                status = replace(status, ran_s=ran.total_seconds())
-            tx.put(replace(task, node_id=node_id, status=status))
+            tx.put(replace(task, node_id=node_id, status=with_run_time(task, status, tx.now)))
 
         await self.store.update(write)
         self._under_way.discard((id, state))

@@ -178,7 +178,10 @@ def test_the_cluster_is_the_first_object_of_a_snapshot() -> None:
 
 
 # New fields that are missing only for a moment, or do no harm if they are: (kind, path).
-WRITTEN_AGAIN: set[tuple[str, str]] = {("task", "Status.UnwrittenVolumes")}
+WRITTEN_AGAIN: set[tuple[str, str]] = {
+    ("task", "Status.UnwrittenVolumes"),
+    ("task", "Status.BootS"),
+}
 
 
 @pytest.mark.parametrize("release", [one for one in COMMITS if not is_older(one, FLOOR)])

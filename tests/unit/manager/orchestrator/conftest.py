@@ -13,8 +13,9 @@ from common.ids import IdGenerator
 from common.model.base import Object
 from common.model.node import Availability, Node, NodeState
 from common.model.service import Service
-from common.model.task import Task
+from common.model.task import Task, TaskState
 from manager.api.services import Services
+from manager.dispatcher.status_updates import with_run_time
 from manager.leader_loops import run_leader_loops
 from manager.orchestrator.reconcile_state import node_is_drained
 from manager.store.store import Store, View
@@ -58,6 +59,12 @@ class World:
 
     async def put(self, *objects: Object) -> None:
         await self.store.update(lambda tx: [tx.put(object) for object in objects])
+
+    async def crash(self, task: Task) -> None:
+        """Store the failure of the running `task`, as the dispatcher does."""
+        now = self.leader.clock.now()
+        ended = replace(task.status, state=TaskState.FAILED, timestamp=now)
+        await self.put(replace(task, status=with_run_time(task, ended, now)))
 
     def tasks(self, service_id: str = "") -> list[Task]:
         view = self.store.view()

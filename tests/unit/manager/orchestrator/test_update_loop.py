@@ -437,9 +437,8 @@ async def test_a_failure_after_the_monitor_time_does_not_fail_the_update(world: 
     await world.update(web, image="web:2")
     await asyncio.sleep(10)
     first = min(running(world.tasks(), "web:2"), key=lambda task: task.created_at)
-    ended = replace(first.status, state=TaskState.FAILED, timestamp=world.leader.clock.now())
     assert world.now > 8
-    await world.put(replace(first, status=ended))
+    await world.crash(first)
     await world.state(web, "completed")
 
 

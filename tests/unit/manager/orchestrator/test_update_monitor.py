@@ -2,10 +2,11 @@
 
 import asyncio
 
+import pytest
 from msgspec.structs import replace
 
 from common.model.service import Service, UpdateConfig
-from common.model.task import SECOND, RestartPolicy, TaskState
+from common.model.task import SECOND, RestartPolicy
 from tests.support.fakes.fake_agents import running
 from tests.unit.manager.orchestrator.conftest import World
 
@@ -19,8 +20,7 @@ async def fail_after(world: World, minutes: int, **task: object) -> Service:
     await asyncio.sleep(minutes * 60)
     first = min(running(world.tasks(), "web:2"), key=lambda task: task.created_at)
     await world.put(replace(first, labels={"changed": "now"}))
-    ended = replace(first.status, state=TaskState.FAILED, timestamp=world.leader.clock.now())
-    await world.put(replace(first, status=ended))
+    await world.crash(first)
     return web
 
 
@@ -31,8 +31,11 @@ async def test_a_task_that_was_changed_before_it_failed_has_run_as_long_as_other
     await world.state(web, "completed")
 
 
-async def test_a_new_leader_does_not_pause_an_update_after_a_late_failure(world: World) -> None:
-    web = await fail_after(world, 16)
+@pytest.mark.parametrize("minutes", [7, 16])
+async def test_a_new_leader_does_not_pause_an_update_after_a_late_failure(
+    world: World, minutes: int
+) -> None:
+    web = await fail_after(world, minutes)
     await asyncio.sleep(1)
     await world.leader.kill()
     world.leader.start()
