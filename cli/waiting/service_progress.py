@@ -32,17 +32,26 @@ HINT = "Ctrl-C stops waiting and leaves the {} in place."
 
 
 def wait_converged(
-    client: Client, service_id: str, *, quiet: bool, rollback: bool = False, forced: bool = False
+    client: Client,
+    service_id: str,
+    *,
+    quiet: bool,
+    rollback: bool = False,
+    forced: bool = False,
+    revision: int | None = None,
 ) -> None:
     """Wait until a service is ready, or until a job is done.
 
     Raises ServicesNotReady, or another CliError.
 
     `rollback`: the user has asked for one. `forced`: a job runs now, even if it has a schedule.
+    `revision`: the one whose tasks the user has asked for, so that no other release will do.
     """
     shown, has_hinted = StatusLine(quiet=quiet), quiet
     with explain_interruption("service"):
-        for report in stream_progress(client, [service_id], rollback=rollback, forced=forced):
+        for report in stream_progress(
+            client, [service_id], rollback=rollback, forced=forced, revision=revision
+        ):
             if report.get("IsTroubled") and not has_hinted:
                 has_hinted = True
                 shown.print_note(HINT.format("service"))
@@ -58,19 +67,26 @@ def wait_converged(
 
 
 def stream_progress(
-    client: Client, ids: Sequence[str], *, rollback: bool = False, forced: bool = False
+    client: Client,
+    ids: Sequence[str],
+    *,
+    rollback: bool = False,
+    forced: bool = False,
+    revision: int | None = None,
 ) -> Iterator[VerdictReport]:
     """Yield reports up to the verdict. If they end before it, ask again, maybe a new leader."""
     return follow_leader(
         client,
-        lambda: _request_verdict(client, ids, rollback=rollback, forced=forced),
+        lambda: _request_verdict(client, ids, rollback=rollback, forced=forced, revision=revision),
         lambda report: report["Verdict"] != VerdictState.WAITING,
     )
 
 
-def _request_verdict(client: Client, ids: Sequence[str], **flags: bool) -> Iterator[VerdictReport]:
+def _request_verdict(
+    client: Client, ids: Sequence[str], **query: object
+) -> Iterator[VerdictReport]:
     body = json.dumps({"Services": ids}).encode()
-    return read_reports(client.open("POST", "/shoal/verdict", query={**flags}, body=body))
+    return read_reports(client.open("POST", "/shoal/verdict", query=query, body=body))
 
 
 def read_reports(response: Response) -> Iterator[Any]:

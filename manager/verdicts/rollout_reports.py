@@ -21,9 +21,9 @@ from manager.orchestrator.reconcile_state import (
     node_is_drained,
     should_run,
 )
-from manager.specs import defaults, extensions
+from manager.specs import defaults, extensions, revisions
 from manager.store.store import Store, View
-from manager.verdicts import progress
+from manager.verdicts import asked_changes, progress
 from manager.verdicts.failure_tracker import FailureTracker
 from manager.verdicts.progress import ProgressState, ServiceProgress
 from manager.verdicts.rollout_evaluator import ProgressByService, RolloutEvaluator, RouteChecker
@@ -56,19 +56,26 @@ async def stream_reports(
     *,
     rollback: bool = False,
     forced: bool = False,
+    revision: int | None = None,
 ) -> AsyncGenerator[VerdictReport, None]:
     """Yield reports, up to the first whose verdict is not WAITING.
 
     `rollback`: the user has asked for one. `forced`: a job runs now, even if it has a schedule.
+    `revision`: the one that the command has asked for. Without it, any spec will do.
     """
     sent, sent_at = None, clock.now()
     since = max([sent_at - _REQUEST_TIME, *(one.updated_at for one in services)])
     tracker = FailureTracker(sent_at)
+    unrun = {one.id: asked_changes.find(one, revision) for one in services if revision}
 
     def read(view: View, now: dt.datetime) -> ProgressByService:
         found, visited = {}, set[str]()
         for one in services:
             own = _of_change(view, one.id, now, since, rollback=rollback, forced=forced)
+            if (asked := unrun.get(one.id)) and (overtaken := _of_overtaken(view, one.id, asked)):
+                own = overtaken
+            elif own.state is ProgressState.LIVE or own.is_ready:
+                unrun.pop(one.id, None)
             found[one.spec.name] = with_wait(view, _with_awaited(view, own, now, visited), now)
         return found
 
@@ -127,6 +134,22 @@ def _of_change(
         failure = f"the job has not completed on {nodes}; see: shoal node ls"
         return ServiceProgress("not completed", ProgressState.FAILED, failure)
     return found
+
+
+def _of_overtaken(view: View, id: str, asked: asked_changes.AskedChange) -> ServiceProgress | None:
+    """Return the end of a change that will never run. A service without tasks only stores one."""
+    service = view.get(Service, id)
+    if service is None or service.stopped_at is not None or progress.is_scaled_to_zero(service):
+        return None
+    if not asked.is_overtaken(service):
+        return None
+    later = revisions.current_revision(service)
+    by = f" by {later.by}" if later.by else ""
+    reason = (
+        f"it was changed again{by} before this change had run on all replicas; see: shoal service "
+        f"history {service.spec.name}"
+    )
+    return ServiceProgress("overtaken", ProgressState.FAILED, reason)
 
 
 def _was_stopped_while_paused(view: View, service: Service) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 from typing import TYPE_CHECKING, Any
 
@@ -85,7 +86,7 @@ def create(ctx: click.Context, /, **_: Any) -> None:
     answer = client.post("/services/create", spec, headers=_login(spec, flags))
     fmt.show_warnings(answer)
     click.echo(answer["ID"])
-    _wait(client, answer["ID"], flags)
+    _wait(client, answer["ID"], flags, revision=1)
 
 
 @click.command(cls=GroupedCommand)
@@ -110,7 +111,7 @@ def update(ctx: click.Context, /, **_: Any) -> None:
             )
         found = client.get(f"/services/{flags['ref']}")
         login = _rollback_login(client, found, flags)
-        _roll_back(client, found, dry, login)
+        revision = _roll_back(client, found, dry, login)
     else:
         found = read_for_update(client, flags["ref"])
         if "args" in flags:
@@ -119,14 +120,17 @@ def update(ctx: click.Context, /, **_: Any) -> None:
         for kind in ("secret", "config"):
             if texts := flags.get(f"{kind}_add"):
                 flags[f"{kind}_add"] = resolve_secret_flags(client, kind, texts)
+        unchanged = apply_update_flags(copy.deepcopy(found["Spec"]), {}, {})
         spec = apply_update_flags(found["Spec"], flags, dict(os.environ))
         if "image" in flags and not flags.get("no_resolve_image"):
             pin_image_digest(client, spec["TaskTemplate"])
-        _send(client, found, spec, dry, login=_login(spec, flags))
+        revision = _send(client, found, spec, dry, login=_login(spec, flags))
+        if "image" not in flags and spec["TaskTemplate"] == unchanged["TaskTemplate"]:
+            revision = None  # its tasks are those of an earlier command
     if dry:
         return
     click.echo(flags["ref"])
-    _wait(client, found["ID"], flags)
+    _wait(client, found["ID"], flags, revision)
 
 
 @click.command()
@@ -150,13 +154,13 @@ def rollback(
     """
     found = client.get(f"/services/{ref}")
     if to is None:
-        _roll_back(client, found, dry_run)
+        revision = _roll_back(client, found, dry_run)
     else:
-        _send(client, found, found["Spec"], dry_run, rollback_to=to)
+        revision = _send(client, found, found["Spec"], dry_run, rollback_to=to)
     if dry_run:
         return
     click.echo(ref)
-    _wait(client, found["ID"], {"detach": detach, "quiet": quiet, "rollback": True})
+    _wait(client, found["ID"], {"detach": detach, "quiet": quiet, "rollback": True}, revision)
 
 
 @click.command()
@@ -256,8 +260,11 @@ def _stored_names(
 
 def _roll_back(
     client: Client, found: Service, dry_run: str | None, login: dict[str, str] | None = None
-) -> None:
-    """Return to the previous spec, and say so if that undoes only a scaling or a rotation."""
+) -> int | None:
+    """Return to the previous spec, and say so if that undoes only a scaling or a rotation.
+
+    The result is that of `_send`.
+    """
     spec, previous = found["Spec"], found.get("PreviousSpec")
     note = ""
     if previous and previous != spec and previous | {"Mode": spec.get("Mode")} == spec:
@@ -268,9 +275,10 @@ def _roll_back(
             note += f". To undo the update before it: {back}"
     elif previous and previous != spec and _without_file_ids(previous) == _without_file_ids(spec):
         note = "this undoes only the last change, so the replaced secret or config is in use again"
-    _send(client, found, spec, dry_run, rollback="previous", login=login)
+    revision = _send(client, found, spec, dry_run, rollback="previous", login=login)
     if note:
         click.echo(f"Note: {note}", err=True)
+    return revision
 
 
 def _without_file_ids(spec: dict[str, Any]) -> dict[str, Any]:
@@ -290,8 +298,11 @@ def _send(
     rollback: str | None = None,
     rollback_to: int | None = None,
     login: dict[str, str] | None = None,
-) -> None:
-    """Send an update of a service. With `dry_run`, only show its effects."""
+) -> int | None:
+    """Send an update of a service. With `dry_run`, only show its effects.
+
+    Return the revision that the service has then. Leaders before 0.9.0 do not name it.
+    """
     answer = client.post(
         f"/services/{found['ID']}/update",
         spec,
@@ -303,8 +314,10 @@ def _send(
     )
     if dry_run:
         show_plan(answer, dry_run)
-    else:
-        fmt.show_warnings(answer)
+        return None
+    fmt.show_warnings(answer)
+    revision: int | None = (answer or {}).get("Revision")
+    return revision
 
 
 def _login(spec: dict[str, Any], flags: dict[str, Any]) -> dict[str, str]:
@@ -340,7 +353,9 @@ def _rollback_login(client: Client, found: Service, flags: dict[str, Any]) -> di
     return _login(previous, flags)
 
 
-def _wait(client: Client, service_id: str, flags: dict[str, Any]) -> None:
+def _wait(
+    client: Client, service_id: str, flags: dict[str, Any], revision: int | None = None
+) -> None:
     if not flags.get("detach"):
         wait_converged(
             client,
@@ -348,6 +363,7 @@ def _wait(client: Client, service_id: str, flags: dict[str, Any]) -> None:
             quiet=bool(flags.get("quiet")),
             rollback=bool(flags.get("rollback")),
             forced=bool(flags.get("force")),
+            revision=revision,
         )
     ports = fetch_trial_ports(client)
     if ports and not flags.get("quiet"):

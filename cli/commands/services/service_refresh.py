@@ -70,10 +70,9 @@ def _refresh(client: Client, ref: str, *, with_login: bool, quiet: bool) -> None
     click.echo(f"{ref}: updating to {image}")
     login = registry_auth_header(image) if with_login else None
     version = found["Version"]["Index"]
-    fmt.show_warnings(
-        client.post(f"/services/{found['ID']}/update", spec, version=version, headers=login)
-    )
-    wait_converged(client, found["ID"], quiet=quiet)
+    answer = client.post(f"/services/{found['ID']}/update", spec, version=version, headers=login)
+    fmt.show_warnings(answer)
+    wait_converged(client, found["ID"], quiet=quiet, revision=answer.get("Revision"))
 
 
 def _was_rolled_back(client: Client, service_id: str, image: str) -> bool:

@@ -192,9 +192,15 @@ class DiagnosisRoutes:
         )
         await manager.catch_up()
         services = [*map(manager.api.services.get, dict.fromkeys(asked.services))]
-        flags = {name: params.strict_flag(request, name) for name in ("rollback", "forced")}
-        routes = manager.leader_components.routes
-        reports = stream_reports(manager.store, self._daemon.clock, routes, services, **flags)
+        reports = stream_reports(
+            manager.store,
+            self._daemon.clock,
+            manager.leader_components.routes,
+            services,
+            rollback=params.strict_flag(request, "rollback"),
+            forced=params.strict_flag(request, "forced"),
+            revision=params.number(request, "revision"),
+        )
         return await stream_json_objects(request, while_leading(manager, reports), JSON_LINES)
 
     async def stream_overview(self, request: web.Request) -> web.StreamResponse:

@@ -121,7 +121,9 @@ class ServiceRoutes:
         before = leading_manager(self._daemon).store.view()
         changed = await api.services.update(*asked, back_to, auth, auth_from)
         warnings = await api.services.compute_warnings(changed, before) or None
-        return json_response({"Warnings": warnings})
+        # Not in Docker's API. With it, our command can ask for the verdict on its own change.
+        revision = changed.revision.number if changed.revision is not None else 1
+        return json_response({"Warnings": warnings, "Revision": revision})
 
     async def rebalance(self, request: web.Request) -> web.StreamResponse:
         """Begin to move tasks of the service to nodes with fewer tasks, and return the moves.

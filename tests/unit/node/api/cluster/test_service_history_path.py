@@ -56,7 +56,8 @@ async def test_a_service_can_return_to_a_revision_of_its_history(services: Servi
     query = f"?version={two.version.index}&rollbackTo="
     with pytest.raises(Invalid, match="rollbackTo = 'x' is not a whole number"):
         await answer(served.update, query + "x", {"Name": "web"})
-    assert await answer(served.update, query + "1", {"Name": "web"}) == {"Warnings": None}
+    returned = await answer(served.update, query + "1", {"Name": "web"})
+    assert returned == {"Warnings": None, "Revision": 3}
     found = await answer(served.list_revisions)
     assert [(item["Revision"], item["Cause"]) for item in found] == [
         (3, "rollback to 1"),
