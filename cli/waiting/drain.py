@@ -201,13 +201,22 @@ class _Successors:
 
 
 def _remaining_tasks(client: Client, node_id: str, tasks: list[Task]) -> list[Task]:
-    """Return those of the node's `tasks` that are still there. Raises CliError if it is down."""
+    """Return those of the node's `tasks` that are still there. Raises CliError if they stay."""
     left = [task for task in tasks if not _is_gone(task)]
-    if left and client.get(f"/nodes/{node_id}")["Status"]["State"] == "down":
+    if not left:
+        return left
+    node = client.get(f"/nodes/{node_id}")
+    availability = node["Spec"]["Availability"]
+    staying = [task for task in left if task["DesiredState"] not in _STOPPED]
+    if availability != "drain" and staying:
+        raise CliError(
+            f"the drain was ended meanwhile: the node's availability is {availability}, so it "
+            f"keeps {_names(staying)}. To begin again: shoal node drain --wait {node_id}"
+        )
+    if node["Status"]["State"] == "down":
         raise CliError(
             f"the node is down, so {fmt.pluralize(len(left), 'task')} may still run there; it "
-            "stays "
-            "drained, and stops its tasks when it returns; see: shoal why"
+            "stays drained, and stops its tasks when it returns; see: shoal why"
         )
     return left
 

@@ -19,7 +19,7 @@ class _Node:
 
     def get(self, path: str, **query: Any) -> Any:
         if path == "/nodes/n1":
-            return {"Status": {"State": self._state}}
+            return {"Spec": {"Availability": "drain"}, "Status": {"State": self._state}}
         if path == "/shoal/nodes/n1/drain":
             return []
         assert (path, query["filters"]) == ("/tasks", {"node": ["n1"]})
@@ -87,7 +87,7 @@ def run(patch: pytest.MonkeyPatch, *words: str, **other: Any) -> tuple[Result, l
     task = db_task(1, "shutdown")
     answers = {
         "m3": {"ID": "n3", "Version": {"Index": 1}, "Spec": {}, "Description": {"Hostname": "m3"}},
-        "n3": {"Status": {"State": "ready"}},
+        "n3": {"Spec": {"Availability": "drain"}, "Status": {"State": "ready"}},
         "update": {"Steps": STEPS},
         "volumes": {"Volumes": COPIES},
         "drain": [],
