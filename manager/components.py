@@ -125,6 +125,7 @@ class ManagerComponents:
             listener_of=dispatcher.node_address,
             planner=self.api.planner,
             routes=route_checks,
+            silent_nodes=dispatcher.silent_nodes,
             clock=self._clock,
             ids=self._ids,
         )

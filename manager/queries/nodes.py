@@ -1,6 +1,7 @@
 """Names nodes in messages, and says whether a node can take a task, or has had one."""
 
 import re
+from collections.abc import Container
 
 from common.model.node import Availability, Node, NodeState, Role
 from common.model.task import Task, TaskSpec, TaskState
@@ -73,6 +74,13 @@ def was_ever_placed(task: Task) -> bool:
     """Whether `task` has a node on which it may have written files, or may do so soon."""
     state = task.status.state
     return bool(task.node_id) and state.has_node and state is not TaskState.REJECTED
+
+
+def may_send_requests(networks: Container[str], task: Task) -> bool:
+    """Whether a node with these networks has `task` in its tables, and so holds up its stop."""
+    return any(port.publish_mode != "host" for port in task.ports) or any(
+        attachment.network_id in networks for attachment in task.networks_attachments
+    )
 
 
 def is_placed(task: Task) -> bool:

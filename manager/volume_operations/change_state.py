@@ -1,7 +1,7 @@
 """Stores the state of a change of volumes in its services, and stops their tasks. Does no I/O."""
 
 import datetime as dt
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Mapping
 
 from msgspec.structs import replace
 
@@ -9,7 +9,7 @@ from common.errors import Conflict
 from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from manager.queries import group_majority
+from manager.queries import group_majority, nodes
 from manager.specs.local_volumes import effective_template, volume_mounts
 from manager.specs.replication_groups import GroupKey
 from manager.store.view import Tx, View
@@ -88,6 +88,29 @@ def check_groups(view: View, services: Iterable[Service], change: Change) -> Non
             else:
                 continue
             raise Conflict(f"the move {reason}; or {group_majority.ways_out(view, service)!s}")
+
+
+def find_awaited_node(
+    view: View, services: Iterable[Service], change: Change, silent: Mapping[str, Container[str]]
+) -> Node | None:
+    """Return a silent node that would prolong the gap of a service. `silent` has their networks.
+
+    A task gets no more requests from the order to stop on, but ends only when each node that may
+    send it some has confirmed that (`manager/dispatcher/delayed_stops.py`).
+    """
+    for service in services if silent else ():
+        affected = {task.id for task in affected_tasks(view, service, change)}
+        serving = [
+            task
+            for task in view.find(Task, service_id=service.id)
+            if group_majority.is_serving(task, view.get(Node, task.node_id))
+        ]
+        if any(task.id not in affected and task.node_id not in silent for task in serving):
+            continue
+        for id, networks in silent.items():
+            if any(nodes.may_send_requests(networks, task) for task in serving):
+                return view.get(Node, id)
+    return None
 
 
 def affected_tasks(view: View, service: Service, change: Change) -> list[Task]:

@@ -7,7 +7,7 @@ before that, and finishes the move afterwards.
 import asyncio
 import contextlib
 import shlex
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Container, Mapping, Sequence
 from functools import partial
 
 from msgspec.structs import replace
@@ -60,10 +60,12 @@ class VolumeMoves:
         clock: Clock,
         ids: IdGenerator,
         routes: RouteChecker | None = None,
+        silent_nodes: Callable[[], Mapping[str, Container[str]]] = dict,
     ) -> None:
         """`listener_of` returns the address (HOST:PORT) at which other nodes can reach a node."""
         self._store = store
         self._listener_of = listener_of
+        self._silent_nodes = silent_nodes
         self.planner = planner
         self._clock = clock
         self._ids = ids
@@ -92,8 +94,14 @@ class VolumeMoves:
                     yield Progress(step=f"getting the image of {service} on {hostname_or_id(node)}")
                     peer = planned.source.id
                     await self.disks.pull_image(node.id, image, peer, self._listener_of(peer))
-                if images:  # that may have taken minutes
-                    prepared = await self.prepare(volume, destination, source)
+                is_stale = bool(images)  # that may have taken minutes
+                while (silent := self._awaited_node(prepared)) or is_stale:
+                    if silent:
+                        yield Progress(step=_describe_wait(prepared, silent))
+                        while (still := self._awaited_node(prepared)) and still.id == silent.id:
+                            await asyncio.sleep(PROGRESS_S)
+                            yield Progress()
+                    prepared, is_stale = await self.prepare(volume, destination, source), False
                     yield Progress()  # ends the move here if its client has given up
             except ShoalError as error:
                 yield Progress(
@@ -105,6 +113,11 @@ class VolumeMoves:
                     yield progress
 
         return reports()
+
+    def _awaited_node(self, prepared: PreparedChange) -> Node | None:
+        return change_state.find_awaited_node(
+            self._store.view(), prepared.affected_services, prepared.change, self._silent_nodes()
+        )
 
     def execute(
         self, prepared: PreparedChange, *, background: bool = False
@@ -314,6 +327,13 @@ def _images(prepared: PreparedChange) -> dict[str, ImagePull]:
         for service in filter(is_always_on, prepared.affected_services)
         if (container := service.spec.task_template.container_spec) is not None
     }
+
+
+def _describe_wait(prepared: PreparedChange, silent: Node) -> str:
+    return (
+        f"waiting until node {hostname_or_id(silent)} answers or is marked down, before "
+        f"stopping {prepared.affected_services_text}"
+    )
 
 
 def _command(volume: str, destination: str, source: str) -> str:
