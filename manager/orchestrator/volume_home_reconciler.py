@@ -8,6 +8,7 @@ removed services and nodes.
 import datetime as dt
 import itertools
 from collections.abc import Iterator
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -22,6 +23,8 @@ from manager.store.store import Event, Tx, View
 from manager.store.watch import Kinds
 from manager.volume_rules import consumers, legacy_format, record_updates, unwritten_volumes
 
+T = TypeVar("T")
+
 PER_PASS = 50
 
 
@@ -33,6 +36,8 @@ class VolumeHomeReconciler:
     def __init__(self) -> None:
         self._services: dict[str, None] = {}  # ids of services whose tasks have to be noted
         self._tasks: dict[str, None] = {}
+        # Slots that have lost a task. If that was a successor, the earlier one may stay for good.
+        self._slots: dict[tuple[str, int], None] = {}
         self._nodes: dict[str, None] = {}  # ids of removed or renamed nodes
         self._names: dict[str, None] = {}  # volumes whose records have to be tidied
         # Volumes of changed services. The rules for each user of a volume depend on the others.
@@ -43,7 +48,7 @@ class VolumeHomeReconciler:
 
     def load_state(self, view: View) -> Iterator[None]:
         self._services, self._tasks, self._nodes, self._names = {}, {}, {}, {}
-        self._shared, self._is_new = {}, True
+        self._shared, self._slots, self._is_new = {}, {}, True
         yield from for_each_in_chunks(view.all(VolumeRecord), self._note_record)
 
     def _note_record(self, record: VolumeRecord) -> None:
@@ -55,6 +60,8 @@ class VolumeHomeReconciler:
         if isinstance(event.object, Task) and isinstance(event.old, Task):
             for name in unwritten_volumes.first_writes(event.old, event.object):
                 self._written.append((name, event.object.node_id))
+            if _is_given_up(event.old, event.object):
+                self._slots[event.object.service_id, event.object.slot] = None
         match event.object, event.old:
             case Task() as task, Task() as old if task.status.state is TaskState.RUNNING:
                 # Only a task that has started shows that its node has a directory.
@@ -84,7 +91,7 @@ class VolumeHomeReconciler:
     @property
     def is_dirty(self) -> bool:
         due = (self._services, self._tasks, self._nodes, self._names, self._shared, self._written)
-        return any(due) or self._is_new or self._migrates
+        return any(due) or bool(self._slots) or self._is_new or self._migrates
 
     @property
     def wake_at(self) -> dt.datetime | None:
@@ -119,6 +126,8 @@ class VolumeHomeReconciler:
             }
         for id in _some(tx, self._services):
             self._tasks |= {t.id: None for t in tx.find(Task, service_id=id) if nodes.is_placed(t)}
+        for slot in _some(tx, self._slots):
+            self._tasks |= {t.id: None for t in tx.find(Task, slot=slot) if nodes.is_placed(t)}
         for id in _some(tx, self._tasks):
             task = tx.get(Task, id)
             service = tx.get(Service, task.service_id) if task is not None else None
@@ -128,11 +137,16 @@ class VolumeHomeReconciler:
             self._migrates = _empty_inventories(tx)
 
 
+def _is_given_up(old: Task, new: Task) -> bool:
+    is_ended = old.desired_state.to_run and not new.desired_state.to_run
+    return is_ended and bool(new.slot) and local_volumes.has_local_data(new.spec)
+
+
 def _has_same_mounts(old: Service, new: Service) -> bool:
     return old.spec == new.spec and old.anonymous_volumes == new.anonymous_volumes
 
 
-def _some(tx: Tx, due: dict[str, None]) -> Iterator[str]:
+def _some(tx: Tx, due: dict[T, None]) -> Iterator[T]:
     """Take as many entries out of `due` as one pass has room for."""
     for id in list(itertools.islice(due, PER_PASS)):
         if tx.is_full:

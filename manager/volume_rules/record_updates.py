@@ -72,8 +72,21 @@ def record_running_task(tx: Tx, service: Service, task: Task) -> None:
         copy = record.find_copy(task.node_id)
         if node is None or record.is_outdated:
             continue
-        if copy is None or copy.state in (CopyState.FOUND, USED, OLD):
-            records.put(tx, _used(tx, record, service, task, node, may_be_home=is_bound))
+        is_noted = copy is not None and copy.state is not CopyState.FOUND
+        if copy and is_noted and (copy.state not in (USED, OLD) or _has_successor(tx, task)):
+            continue
+        if copy and copy.state is OLD and unwritten_volumes.is_unwritten(tx, record.id):
+            # Its successor was called off, and has left nothing at the home.
+            record = _leave(
+                tx, record, service, VolumeLocation(volume=record.id, node_id=record.home), node
+            )
+        records.put(tx, _used(tx, record, service, task, node, may_be_home=is_bound))
+
+
+def _has_successor(view: View, task: Task) -> bool:
+    """Whether a later task is to take over the slot. Its placement says which copy counts."""
+    others = view.find(Task, slot=(task.service_id, task.slot)) if task.slot else ()
+    return any(one.desired_state.to_run and one.created_at > task.created_at for one in others)
 
 
 def _used(
