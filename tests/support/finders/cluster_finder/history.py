@@ -85,7 +85,7 @@ class Command:
     # A deployment that waits for its turn reads the checkout again, which others may have edited.
     later_requests: tuple[Request, ...]
     is_restricted: bool
-    asks_too_much: bool  # it reserves more memory than a machine has
+    asks_too_much: bool  # more memory than a machine has, or a label that none has
     began_s: float
     ended_s: float
     exit_code: int

@@ -318,7 +318,7 @@ def _command(event: Event, events: list[Event]) -> Command:
         request=read_request(line, event.compose_file),
         later_requests=tuple(read_request(line, one.compose_file) for one in later),
         is_restricted=event.action.verb == "as",
-        asks_too_much=TOO_MUCH_MEMORY in line + event.compose_file,
+        asks_too_much=any(one in line + event.compose_file for one in (TOO_MUCH_MEMORY, "typo")),
         began_s=event.began_s,
         ended_s=event.ended_s,
         exit_code=event.exit_code,
