@@ -172,7 +172,7 @@ async def play(seed: int, directory: Path, troubles: str) -> None:
         reading.cancel()
     for task in TASKS:
         got, wanted = seen[task], node.lines[task][first[task] :]
-        if "clock" in troubles:  # docs/reference/logs.md allows lines twice then
+        if "clock" in troubles:  # docs/guides/logs.md allows lines twice then
             assert set(wanted) <= set(got)
         else:  # the order of the two streams' last lines is open, if they are incomplete
             assert (got[:-2], sorted(got)) == (wanted[:-2], sorted(wanted))

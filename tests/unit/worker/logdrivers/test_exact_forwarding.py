@@ -175,7 +175,7 @@ async def play(seed: int, directory: Path, name: str) -> None:
     await running
     server.stop()
     assert list(dict.fromkeys(server.numbers)) == list(range(count)), "missing, or out of order"
-    if "crash" not in troubles and not driver.answer:  # see the table in docs/reference/logs.md
+    if "crash" not in troubles and not driver.answer:  # see the table in docs/guides/logs.md
         assert len(server.numbers) == count, "lines were sent twice"
 
 
