@@ -44,6 +44,16 @@ setup: $(VENV)/.ready ## make the virtual environment
 fmt: setup ## format the code, and correct what ruff can correct
 	@$(BIN)/ruff check --fix --quiet . ; $(BIN)/ruff format --quiet .
 
+# What a change most often breaks far from the lines that it touches.
+QUICK_TESTS := tests/sim/test_scenarios.py $(addprefix tests/unit/,test_layers.py test_test_layout.py \
+	test_manual_links.py test_manual_steps.py package/test_manual.py cli/test_advised_commands.py)
+
+.PHONY: quick
+quick: setup ## about a minute: ruff, the scenarios, the layers and the manual; no root needed
+	$(BIN)/ruff check .
+	$(BIN)/ruff format --check --quiet .
+	$(PYTEST) -n auto --dist worksteal -m 'not extra_programs' $(QUICK_TESTS)
+
 .PHONY: check
 check: lint ## lint, unit tests and simulations: no root needed
 	$(PYTEST) -n auto --dist worksteal tests/unit tests/sim
@@ -52,10 +62,6 @@ check: lint ## lint, unit tests and simulations: no root needed
 test: ## lint, quick unit tests, and the main job on a lab; says what cannot run here (root)
 	@./tests/support/install/packages.sh test
 	@$(MAKE) --jobs --keep-going lint-when-idle quick-tests
-
-.PHONY: scenarios
-scenarios: setup ## play the scenarios on a simulated cluster; ARGS=--rewrite records their results
-	$(PYTEST) tests/sim/test_scenarios.py $(ARGS)
 
 .PHONY: demo
 demo: ## show a cluster of three machines on this computer: an update, lost machines
@@ -87,6 +93,10 @@ UPGRADE_TESTS := tests/upgrade/test_documented_order.py
 test-rest: ## what CI runs after `make test`: simulations, slow unit tests, the kernel, labs and an upgrade (root)
 	@./tests/support/install/packages.sh test
 	@$(MAKE) --jobs --keep-going --output-sync sim-tests real-time-tests
+
+.PHONY: scenarios
+scenarios: setup ## play the scenarios on a simulated cluster; ARGS=--rewrite records their results
+	$(PYTEST) tests/sim/test_scenarios.py $(ARGS)
 
 .PHONY: behaviour-diff
 behaviour-diff: setup ## print what has become worse since a commit: make behaviour-diff BASE=main, also SEEDS=100

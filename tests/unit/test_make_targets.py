@@ -25,7 +25,7 @@ def groups() -> list[list[str]]:
 
 def test_the_first_group_is_short_and_has_the_tests(groups: list[list[str]]) -> None:
     assert len(groups[0]) <= 8
-    assert {"check", "test"} <= set(groups[0])
+    assert {"quick", "check", "test"} <= set(groups[0])
 
 
 def test_help_lists_each_target_that_the_manual_names(groups: list[list[str]]) -> None:
