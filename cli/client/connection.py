@@ -23,7 +23,8 @@ Body = bytes | IO[bytes] | Iterable[bytes]
 PIECE = 65536  # maximum number of bytes to read at once, and the maximum length of a line
 CONNECT_S = 30.0  # also for requests whose answer has no time limit
 NO_ROUTE = (errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN)
-# Writes of this size soon fill the buffers unless the daemon reads them, which keystrokes never do.
+# A write of this size shows that the daemon lives: if it did not read, the buffers would soon be
+# full. Smaller writes, such as keystrokes, succeed for a long time even if it is frozen.
 _BULK_SIZE = 1024
 _HEADERS_MAX = 100
 _SWITCHING = 101  # after this status, the connection carries another protocol

@@ -35,7 +35,11 @@ class EnvFile(Model, frozen=True, kw_only=True):
 
 
 class HeldVariable(Model, frozen=True, kw_only=True):
-    """The earlier line of a variable, which a service keeps because a deployment left it out."""
+    """A variable's old value, which one service still uses.
+
+    A deployment of other services has changed the variable. This service was not part of it, and
+    gets the new value with its own next deployment.
+    """
 
     service: str  # as in the compose file
     path: str  # as in `EnvFile`

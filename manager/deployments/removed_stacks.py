@@ -92,7 +92,10 @@ def _may_keep_history(view: View, name: str) -> bool:
 
 
 def readable_stack(view: View, name: str) -> StackSpec | None:
-    """Return the stack `name` as it was at its removal, if the caller may continue it."""
+    """Return the spec that the removed stack `name` last had, so that it can be deployed again.
+
+    Return None if the name is in use again, or if the caller may not read its variables.
+    """
     suspended = history.list_suspended(view, name)
     if not suspended or readable_leftover(view, name) is None or name in stack_names(view):
         return None

@@ -29,7 +29,8 @@ log = logging.getLogger(__name__)
 ATTEMPTS_MAX = 8  # limits the file if a script retries `swarm join` in a loop
 PAUSE_MIN_S = 1.0
 PAUSE_MAX_S = 300.0
-# About a day, because the manager may be gone for good. An entry then stays until `node rm`.
+# How often to ask the manager to remove a leftover node. That takes about a day, after which the
+# manager is probably gone. If it is not, the node stays in its list until `node rm`.
 TRIES = 300
 
 

@@ -247,7 +247,11 @@ class ConnectivityChecks:
         return tuple(sorted([*dict.fromkeys((*kept, *found))][:LOST_MAX]))
 
     def _witnesses(self) -> list[str]:
-        """Return the nodes with which a new node can prove itself, now or in a moment."""
+        """Return the nodes that a new node probes, to show that the overlay reaches it.
+
+        They are up, and reached themselves. One that cannot probe yet counts during its first
+        checks, because it may only be starting.
+        """
         unable = {
             id
             for id, session in self._sessions.items()
