@@ -33,7 +33,10 @@ def merged_fields(whole: Spec, project: Project, deployed: DeployedStack, taken:
     new = msgspec.convert(whole["Inputs"], StackInputs)
     old = deployed.inputs or StackInputs(directory=new.directory)
     stored = load_stored_project(project.name, deployed.template or "services: {}", old)
-    others = {name.removeprefix(f"{project.name}_") for name in deployed.services}
+    # A service that a running deployment has yet to create is still to come.
+    is_running = any(last["State"] == "running" for last in deployed.history["Deployments"][:1])
+    names = deployed.latest_specs if is_running else deployed.services
+    others = {name.removeprefix(f"{project.name}_") for name in names}
     others -= taken["services"]
     kept = {"services": others}
     for kind in taken.keys() - {"services"}:

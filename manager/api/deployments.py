@@ -59,6 +59,7 @@ from manager.api.stacks import (
 )
 from manager.audit.change_recorder import record_changes
 from manager.deployments import (
+    carried_steps,
     contents,
     data_losses,
     dependent_restarts,
@@ -72,6 +73,7 @@ from manager.deployments import (
     pinned_versions,
     proven_specs,
     removed_stacks,
+    repeated_specs,
     replica_counts,
     returning_stacks,
     service_order,
@@ -81,7 +83,7 @@ from manager.deployments import (
     version_changes,
     volume_renewal,
 )
-from manager.deployments.contents import DeploymentContents
+from manager.deployments.contents import DeploymentContents, Sender
 from manager.deployments.describe import DeploymentInfo, describe_deployment
 from manager.deployments.losses import Proposal
 from manager.deployments.overtaking import overtaken_reason
@@ -208,7 +210,8 @@ class Deployments:
         """Prepare the spec of a request. Raises Conflict, and as `Stacks.prepare_spec` does."""
         legacy_bind_paths.check_binds_keep_data(self._store.view(), request.stack)
         spec = self._prepare_spec(keep_sidecars(self._store.view(), request.stack))
-        return Proposal(replace(request, stack=_with_pinned_versions(self._store.view(), spec)))
+        spec = repeated_specs.with_pinned_versions(self._store.view(), spec)
+        return Proposal(replace(request, stack=spec))
 
     def prepare_at_once(self, spec: StackSpec) -> StackSpec:
         """Like `prepare`, for `deploy_at_once`."""
@@ -566,15 +569,27 @@ class Deployments:
             rollback_to=rollback_to,
             only_variables=request.only_variables,
         )
+        first = [step.name for step in steps if not step.awaits]
+        desired = DeploymentContents(
+            stack=stack,
+            parts=parts,
+            author=sanitize_audit_text(request.author),
+            unnumbered=unnumbered,
+            keep_scale=keep_scale,
+        )
+        carried, desired = carried_steps.carry_on(tx, wanted, earlier, spec, desired)
+        steps += carried
+        number = 1 if latest is None else latest.number + 1
+        left_out = left_out_services.last_steps(tx, spec, earlier)
         deployment = replace(
-            self._new(spec.name, 1 if latest is None else latest.number + 1, stack, steps),
+            self._new(spec.name, number, desired.stack, steps),
             message=sanitize_audit_text(request.message),
             request_id=request.request_id,
             notes=request.notes,
             rollback_on_failure=request.rollback_on_failure,
             no_compare=request.no_compare,
             rollback_to=rollback_to,
-            left_out=left_out_services.last_steps(tx, spec, earlier),
+            left_out=tuple(step for step in left_out if step.name not in desired.carried),
         )
         if latest is not None and latest.state == RUNNING:
             why = RolloutFailure(overtaken_reason(earlier, deployment.number, stack))
@@ -585,17 +600,9 @@ class Deployments:
         spared = {part.id for part in parts if part.kind == "service"}
         spared |= {step.service_id for step in steps}
         self._stacks.write_shared_objects(tx, spec, spared)
-        first = [step.name for step in steps if not step.awaits]
-        desired = DeploymentContents(
-            stack=stack,
-            parts=parts,
-            author=sanitize_audit_text(request.author),
-            unnumbered=unnumbered,
-            keep_scale=keep_scale,
-        )
         deployment = deployment_steps.apply_specs(tx, self._ids, deployment, desired, first, now)
         self._stacks.store_compose_file(tx, spec)
-        parts = deployment_steps.with_stored_ids(tx, parts)
+        parts = deployment_steps.with_stored_ids(tx, desired.parts)
         changes = tuple(part for part in parts if part.action != "keep")
         deployment = tx.put(_with_contents(tx, deployment, replace(desired, parts=changes)))
         for old in history.expired_deployments(history.list_deployments(tx, spec.name)):
@@ -647,17 +654,20 @@ class Deployments:
 
     def apply_steps(self, tx: Tx, deployment: Deployment, names: Sequence[str]) -> None:
         desired, now = contents.unpack(deployment), self._clock.now()
+        sender = carried_steps.sender_of(deployment, names[0])  # others follow in the next pass
+        own = [name for name in names if carried_steps.sender_of(deployment, name) == sender]
 
         def write(tx: Tx) -> None:
-            tx.put(deployment_steps.apply_specs(tx, self._ids, deployment, desired, names, now))
+            tx.put(deployment_steps.apply_specs(tx, self._ids, deployment, desired, own, now))
 
-        _write_for(deployment, tx, write)
+        _write_for(sender, tx, write)
 
     def finish(self, tx: Tx, deployment: Deployment, state: str, failure: RolloutFailure) -> None:
         ended = _end(tx, deployment, state, failure, self._clock.now())
         if state == FAILED:
             failure_cleanup.cancel_pending_work(tx, ended)
-        if state != FAILED or not deployment.rollback_on_failure:
+        returning = carried_steps.returning_steps(ended) if state == FAILED else ()
+        if not returning:
             return
 
         def write(tx: Tx) -> None:
@@ -665,7 +675,7 @@ class Deployments:
             tx.put(replace(ended, rolled_back_by=back.number))
 
         try:
-            _write_for(deployment, tx, write)
+            _write_for(carried_steps.sender_of(ended, returning[0].name), tx, write)
         except ShoalError as error:
             tx.put(replace(ended, error=f"{ended.error}; it was not rolled back: {error}"))
 
@@ -724,15 +734,15 @@ def _authorize(before: Tx, wanted: Tx, stack: str, sent: StackInputs | None) -> 
     stack_variables.check_authors_limits(before, wanted, stack, sent)
 
 
-def _write_for(deployment: Deployment, tx: Tx, write: Callable[[Tx], None]) -> None:
-    """Make all changes of `write` or none, with the name and rights of the deployment's sender.
+def _write_for(sender: Sender, tx: Tx, write: Callable[[Tx], None]) -> None:
+    """Make all changes of `write` or none, with the name and rights of `sender`.
 
     They are judged again, because a name in a stored spec can mean another object by now.
     """
-    stacks = deployment.limited_to
+    stacks = sender.limited_to
     author = Caller(
-        name=deployment.by,
-        via=deployment.via,
+        name=sender.by,
+        via=sender.via,
         role=AccessRole.ADMIN if stacks is None else AccessRole.DEPLOY,
         stacks=(ALL_STACKS,) if stacks is None else stacks,
     )
@@ -780,14 +790,6 @@ def _with_contents(view: View, deployment: Deployment, desired: DeploymentConten
     )
     pinned = pinned_versions.pinned_ids(desired.stack)
     return replace(deployment, packed=contents.pack(desired), files=(*files, *pinned))
-
-
-def _with_pinned_versions(view: View, spec: StackSpec) -> StackSpec:
-    """Only a checkout gives a service the secrets and configs that it was left without."""
-    for last in history.list_deployments(view, spec.name)[:1] if spec.checkout is None else ():
-        copy = contents.unpack(last).stack
-        return pinned_versions.inherit_unless_rotated(view, spec, copy, last.files)
-    return spec
 
 
 def _end(

@@ -24,7 +24,7 @@ from common.model.access_control import AccessRole
 from common.model.audit import sanitize_audit_text
 from common.model.base import Annotations, Model, to_builtins
 from common.model.caller_context import acting_as, non_admin_caller
-from common.model.deployment import SUCCEEDED, Deployment
+from common.model.deployment import Deployment
 from common.model.image import RegistryAuth
 from common.model.network import IPAM, OVERLAY, Network, NetworkSpec
 from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
@@ -46,6 +46,7 @@ from manager.deployments import (
     proven_specs,
     removed_dumps,
     removed_stacks,
+    repeated_specs,
     version_changes,
 )
 from manager.orchestrator import secret_versions, service_conflicts
@@ -154,10 +155,8 @@ class Stacks:
         found, view = self.get(name), self._store.view()
         if (caller := non_admin_caller()) and caller.role is not AccessRole.DEPLOY:
             raise caller.missing_role_error(AccessRole.DEPLOY)
-        for last in history.list_deployments(view, name)[:1]:
-            if last.state != SUCCEEDED:
-                found = replace(found, pending=contents.pending_specs(view, last))
-        found = _with_removed_services(view, found)
+        pending = repeated_specs.pending_specs(view, history.list_deployments(view, name))
+        found = _with_removed_services(view, replace(found, pending=pending))
         inputs = next((stack.inputs for stack in view.find(Stack, name=name)), None)
         return replace(found, inputs=stack_variables.inputs_for_caller(self._whole(), name, inputs))
 

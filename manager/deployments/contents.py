@@ -28,6 +28,15 @@ from manager.specs import extensions, revisions
 from manager.store.view import View
 
 
+class Sender(Model, frozen=True, kw_only=True):
+    """Who has asked for a step, and how. The fields are those of `Deployment`."""
+
+    by: str = ""
+    via: str = ""
+    limited_to: tuple[str, ...] | None = None
+    rollback_on_failure: bool = False
+
+
 class DeploymentContents(Model, frozen=True, kw_only=True):
     """The stack as a deployment wants it, and what the deployment changes for that."""
 
@@ -37,6 +46,8 @@ class DeploymentContents(Model, frozen=True, kw_only=True):
     # The services without a number of replicas in the file, and those that keep their current one
     unnumbered: tuple[str, ...] | None = None
     keep_scale: tuple[str, ...] = ()
+    # By the names of the steps that it has taken over; see `carried_steps.py`
+    carried: dict[str, Sender] = msgspec.field(default_factory=dict)
     at_removal: StackSpec | None = None  # set if the stack was removed after this deployment
     # `Service.image_env` by the services' names. It shows which of them are databases.
     image_env_at_removal: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
@@ -102,29 +113,6 @@ def by_name(view: View, spec: ServiceSpec) -> ServiceSpec:
         container = replace(container, secrets=secrets, configs=configs)
     template = replace(template, networks=networks, container_spec=container, force_update=0)
     return replace(spec, task_template=template, networks=())
-
-
-def pending_specs(view: View, deployment: Deployment) -> tuple[ServiceSpec, ...]:
-    """Return the services with which to repeat `deployment`, which has not succeeded.
-
-    A service that it has written stays as somebody has changed it since, as for a repair.
-    """
-    held = {step.name for step in deployment.steps if step.is_pending}
-    present = {
-        service.spec.name: service for service in stack_objects(view, deployment.stack, Service)
-    }
-    specs = []
-    for spec in unpack(deployment).stack.services:
-        service = present.get(spec.name)
-        if spec.name in held or (service is not None and _has_rolled_itself_back(service)):
-            specs.append(spec)
-        elif service is not None:
-            specs.append(by_name(view, service.spec))
-    return tuple(specs)
-
-
-def _has_rolled_itself_back(service: Service) -> bool:
-    return revisions.since_last_change(service)[0].cause == revisions.FAILED_UPDATE
 
 
 def matches_task_spec(view: View, service: Service, copy: ServiceSpec) -> bool:

@@ -34,7 +34,7 @@ class DeploymentWriter(Protocol):
     """The changes of stacks that the deployer needs (`manager/api/deployments.py`)."""
 
     def apply_steps(self, tx: Tx, deployment: Deployment, names: Sequence[str]) -> None:
-        """Give these held services their specs. After a ShoalError, nothing has changed."""
+        """Give the first of these held services their specs. After a ShoalError, none has it."""
 
     def finish(
         self, tx: Tx, deployment: Deployment, state: str, failure: RolloutFailure

@@ -152,6 +152,13 @@ def last_other_release(history: Sequence[Deployment]) -> Deployment | None:
     return next((past for past in good if releases[past.number] < releases[latest.number]), None)
 
 
+def differs_only_in_variables(history: Sequence[Deployment]) -> bool:
+    """Whether the newest deployment has the release of the last one that has succeeded."""
+    served = next((past for past in history[1:] if past.has_served), None)
+    releases = _releases(history)
+    return served is not None and releases[served.number] == releases[history[0].number]
+
+
 def _releases(history: Sequence[Deployment]) -> dict[int, int]:
     """Return, for the number of each deployment, the first that differs only in its variables."""
     releases: dict[int, int] = {}

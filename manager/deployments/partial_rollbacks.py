@@ -8,7 +8,7 @@ from common.model import project_mounts
 from common.model.deployment import Deployment
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
-from manager.deployments import contents
+from manager.deployments import carried_steps, contents
 from manager.orchestrator.dependencies import dependency_names
 from manager.queries.stacks import stack_objects
 from manager.store.view import View
@@ -18,8 +18,8 @@ def narrow(
     view: View, whole: StackSpec, history: Sequence[Deployment], target: Deployment
 ) -> StackSpec:
     """Return the part of the rollback `whole` that undoes the newest deployment of `history`."""
-    failed = history[0]
-    if not failed.left_out:
+    failed = replace(history[0], steps=carried_steps.returning_steps(history[0]))
+    if not failed.left_out and not contents.unpack(failed).carried:
         return whole
     own = {step.name for step in failed.steps}
     present = contents.snapshot_stack(view, whole.name).services

@@ -43,6 +43,20 @@ def pin_service(view: View, copy: ServiceSpec, stored: ServiceSpec) -> ServiceSp
     ]
 
 
+def pin_replaced(before: View, after: View, copy: ServiceSpec) -> ServiceSpec:
+    """Let `copy` keep the versions that it means in `before`, if `after` has newer ones."""
+
+    def current(kind: type[Secret | Config], name: str) -> str:
+        return next((version.id for version in before.find(kind, name=name)), "")
+
+    stored = with_version_ids(
+        copy,
+        lambda reference: current(Secret, reference.secret_name),
+        lambda reference: current(Config, reference.config_name),
+    )
+    return pin_service(after, copy, stored)
+
+
 def inherit(spec: StackSpec, earlier: StackSpec) -> StackSpec:
     """Give `spec` the pins of the copy `earlier`, for the secrets and configs that it keeps."""
     return _pin(spec, earlier.services, spec.kept_secrets, spec.kept_configs)

@@ -259,9 +259,7 @@ def _deploy(
         except Invalid as error:
             raise CliError(str(error)) from error
         if deployed.pending:
-            warnings.append(
-                f"deployment {last_deployment_number(history)} has not succeeded; this repeats it"
-            )
+            warnings.append(_repetition_warning(history["Deployments"][0]))
         fmt.show_warnings({"Warnings": warnings})
         request: dict[str, Any] = {"Stack": spec, "Prune": False}
         if not is_older(deployed.release or FIRST, "0.8.0"):  # earlier leaders refuse the field
@@ -285,6 +283,16 @@ def _deploy(
         start_deployment(client, f"/shoal/stacks/{stack}/deployments", request),
         waiting,
     )
+
+
+def _repetition_warning(last: Mapping[str, Any]) -> str:
+    text = f"deployment {last['Number']} has not succeeded; this repeats it"
+    if names := [step["Name"] for step in last["Services"] if step.get("IsRolledBack")]:
+        text += (
+            f", but a release that was rolled back in {fmt.truncated_list(names)} returns only "
+            "with `shoal stack deploy`"
+        )
+    return text
 
 
 def _changed_inputs(

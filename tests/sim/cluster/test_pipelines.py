@@ -75,11 +75,114 @@ async def test_a_correction_does_not_wait_for_services_that_its_fault_holds_up(c
     assert "web:3" in images(cluster)
 
 
-@pytest.mark.xfail(reason="a correction does not carry the others on", raises=AssertionError)
 async def test_a_correction_cancels_no_other_service(cluster):
     await deploy(cluster, "-d shop web worker", shop(web=2, worker=2, migrate="slow"))
+    await deploy(cluster, "-d shop web", shop(web=3, migrate="slow"))
+    await deploy(cluster, "shop web", shop(web=4, migrate="slow"))
+    assert images(cluster) == ["docs:1", "web:4", "worker:2"]
+    assert "update service" not in await deploy(
+        cluster, "shop", shop(web=4, worker=2, migrate="slow")
+    )
+
+
+async def test_a_failed_correction_of_the_migration_releases_nothing(cluster):
+    cluster.registry.push("migrate:fails", Program(ports=(), exits_after_s=1, exit_code=1))
+    await deploy(cluster, "-d shop", shop(web=2, worker=2, migrate="slow"))
+    await deploy(cluster, "shop migrate", shop(migrate="fails"), code=1)
+    assert await cluster.settle()
+    assert images(cluster) == ["docs:1", "web:1", "worker:1"]
+
+
+async def test_a_correction_carries_on_a_renaming_with_its_variables(cluster):
+    file = shop(web=2, migrate="slow")
+    file["queue"] = file.pop("worker") | {"image": "queue:1", "environment": ["KEY=$KEY"]}
+    cluster.write({".env": "KEY=first"})
+    await deploy(cluster, "-d shop", file)
     await deploy(cluster, "shop web", shop(web=3, migrate="slow"))
+    assert await cluster.settle()
+    assert images(cluster) == ["docs:1", "queue:1", "web:3"]
+    await cluster.shoal("stack env set shop KEY=second")
+    assert only_process(cluster, "shop_queue").env["KEY"] == "second"
+
+
+async def test_a_carried_service_gets_the_files_of_its_own_deployment(cluster):
+    for number, line in ((1, "shop"), (2, "-d shop"), (3, "shop web")):
+        file = shop(web=number, worker=number, migrate="slow")
+        for name in ("web", "worker"):
+            file[name]["volumes"] = ["./app.ini:/app.ini:ro"]
+        cluster.write({"app.ini": str(number)})
+        await deploy(cluster, line, file)
+    assert only_process(cluster, "shop_web").read("/app.ini") == "3"
+    assert only_process(cluster, "shop_worker").read("/app.ini") == "2"
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "web", "worker", "result"),
+    [
+        ("--rollback-on-failure", "", 3, "broken", ["web:3", "worker:1"]),
+        ("", "--rollback-on-failure", "broken", 2, ["web:1", "worker:2"]),
+    ],
+)
+async def test_a_service_goes_back_if_its_own_sender_has_asked(
+    cluster, first, second, web, worker, result
+):
+    cluster.registry.push("worker:broken", Program(exits_after_s=3, exit_code=1))
+    await deploy(cluster, f"-d {first} shop", shop(web=2, worker=worker, migrate="slow"))
+    said = await deploy(cluster, f"{second} shop web", shop(web=web, migrate="slow"), code=1)
+    assert "Not rolled back: shop_w" in said
+    assert await cluster.settle()
+    assert images(cluster) == ["docs:1", *result]
+
+
+async def test_a_carried_service_keeps_the_rights_of_its_sender(cluster):
+    file = shop(web=2, worker=2, migrate="slow")
+    file["worker"]["cap_add"] = ["SYS_ADMIN"]
+    await deploy(cluster, "-d shop", file)
+    cluster.write({"compose.yaml": json.dumps({"services": shop(web=3, migrate="slow")})})
+    await cluster.shoal("stack deploy shop web", caller=deploy_role("shop"))
     assert images(cluster) == ["docs:1", "web:3", "worker:2"]
+
+
+@pytest.mark.parametrize("fault", ["image", "settings"])
+async def test_a_variable_brings_back_no_release_that_has_rolled_itself_back(fault):
+    def read_settings(process):
+        if process.read("/app.ini") == "broken":
+            process.exit_after(1, 1)
+
+    web = {"image": "web:1", "volumes": ["./app.ini:/app.ini:ro"], "environment": ["KEY=$KEY"]}
+    web["deploy"] = {"update_config": {"failure_action": "rollback"}}
+    file = {"web": web, "worker": {"image": "worker:1", "depends_on": ["web"]}}
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("web:1", Program(on_start=read_settings))
+        cluster.registry.push("web:2", Program(exits_after_s=1, exit_code=1))
+        cluster.write({".env": "KEY=first", "app.ini": "good"})
+        await deploy(cluster, "shop", file)
+        cluster.write({"app.ini": "broken"})
+        web["image"] = "web:2" if fault == "image" else "web:1"
+        file["worker"]["image"] = "worker:2"
+        await deploy(cluster, "shop", file, code=1)
+        said = await output_of(cluster, "stack env set shop KEY=second")
+        assert "rolled back in shop_web" in said
+        await cluster.shoal("stack env set shop KEY=third")
+        assert images(cluster) == ["web:1", "worker:1"]
+        process = only_process(cluster, "shop_web")
+        assert (process.read("/app.ini"), process.env["KEY"]) == ("good", "third")
+
+
+async def test_a_second_variable_completes_one_that_has_rolled_itself_back():
+    def compare(process):
+        if process.env["USER"] != process.env["PASSWORD"]:
+            process.exit_after(1, 1)
+
+    web = {"image": "web:1", "environment": ["USER=$DB_USER", "PASSWORD=$DB_PASSWORD"]}
+    web["deploy"] = {"update_config": {"failure_action": "rollback"}}
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("web:1", Program(on_start=compare))
+        cluster.write({".env": "DB_USER=ann\nDB_PASSWORD=ann"})
+        await deploy(cluster, "shop", {"web": web})
+        await output_of(cluster, "stack env set shop DB_USER=bob", code=1)
+        await cluster.shoal("stack env set shop DB_PASSWORD=bob")
+        assert only_process(cluster, "shop_web").env["USER"] == "bob"
 
 
 async def test_the_wait_has_a_limit_and_a_whole_deployment_has_none(cluster):

@@ -126,7 +126,7 @@ def test_env_set_leaves_the_repair_of_a_failed_deployment(team):
     assert image(team) == "web:fixed"
 
 
-def test_env_set_repeats_an_update_that_has_rolled_itself_back(team):
+def test_env_set_leaves_a_release_rolled_back(team):
     release(team, "1")
     good = team.web
     release(team, "2")
@@ -135,7 +135,7 @@ def test_env_set_repeats_an_update_that_has_rolled_itself_back(team):
     web = revisions.with_new_revision(web, good, revisions.FAILED_UPDATE, web.updated_at)
     team.update(lambda tx: tx.put(web))
     assert "this repeats it" in team.run("stack env set s KEY=new")
-    assert image(team) == "web:2"
+    assert image(team) == "web:1"
 
 
 def test_env_set_repeats_what_waits_for_a_failed_migration(team):
