@@ -127,8 +127,7 @@ LEFT_OUT = {
         Deployment.failed_at Deployment.error Deployment.failed_task DeploymentContents.stack
         Deployment.left_out DeploymentContents.parts DeploymentContents.author
         Deployment.readers DeploymentContents.at_removal DeploymentContents.image_env_at_removal
-        DeploymentContents.carried Sender.by Sender.via Sender.limited_to
-        Sender.rollback_on_failure""",
+        DeploymentContents.carried""",
     "it is about a volume's copies, which outlive the stack: see `volume homes`": """
         VolumeRecord.copies VolumeRecord.key VolumeRecord.generation VolumeRecord.latest
         VolumeRecord.is_shared VolumeRecord.together VolumeRecord.moved_from VolumeRecord.owner""",
