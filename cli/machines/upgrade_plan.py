@@ -8,6 +8,7 @@ from cli.machines.join_blockers import system_blockers
 from cli.machines.machine_facts import MachineFacts
 from common.package_versions import is_downgrade, is_same_code, release_of
 from common.release_versions import (
+    FLOOR,
     is_compatible,
     is_older,
     next_release,
@@ -98,6 +99,10 @@ def plan_steps(members: Mapping[str, Member], works_as: str) -> list[UpgradeStep
     steps = []
     for release in releases:
         behind = (one for one in members.values() if one.needs(release))
+        if is_older(FLOOR, release) and release != VERSION:
+            # All leaders from then on accept a worker at the floor. One that is down may need any
+            # new package to come back.
+            behind = (one for one in behind if one.is_manager or not one.is_ready)
         steps.append(UpgradeStep(release, tuple(one.id for one in in_order(behind))))
     return steps
 

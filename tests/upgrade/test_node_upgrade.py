@@ -208,6 +208,7 @@ def test_a_single_manager_passes_each_release_and_a_stopped_worker_follows(
     said = laptop.shoal(*UPGRADE, *packages, f"root@{m1.ip}", f"root@{m2.ip}")
     assert "m3 was not named, and still has 0.4.0" in said
     steps = [f"{name} {one}" for one in (*between, VERSION) for name in ("m1", "m2")]
+    steps.remove(f"m2 {release.LAST}")  # from the floor on, a worker needs only the last one
     assert installations(upgrade) == steps
     assert m1.api.get("/swarm")["Release"] == release.LAST
 

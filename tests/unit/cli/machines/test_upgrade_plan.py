@@ -42,15 +42,21 @@ def cluster(down: str = "", **releases: str) -> dict[str, Member]:
     }  # fmt: skip
 
 
-def test_no_step_puts_releases_together_that_are_not_consecutive() -> None:
+def is_bound(name: str, release: str) -> bool:
+    """Whether the node works only with the next release."""
+    return name[0] == "m" or is_older(release, FLOOR)
+
+
+def test_no_step_puts_releases_together_that_do_not_work_together() -> None:
     for old, new in itertools.pairwise(RELEASES):
         for mix in itertools.product((old, new), repeat=4):
             has = dict(zip(("m1", "m2", "w3", "w4"), mix, strict=True))
             for step in plan_steps(cluster(**has), old):
                 for name in step.ids:
-                    assert next_release(has[name]) == step.release
+                    assert next_release(has[name]) == step.release or not is_bound(name, has[name])
                     has[name] = step.release
-                    assert not any(is_older(next_release(r), step.release) for r in has.values())
+                    bound = (release for one, release in has.items() if is_bound(one, release))
+                    assert not any(is_older(next_release(r), step.release) for r in bound)
             assert set(has.values()) == {VERSION}
 
 
@@ -62,6 +68,12 @@ def test_followers_come_before_the_leader_and_workers(down: str, order: str) -> 
 
 def test_a_node_that_was_left_behind_gets_the_release_of_the_managers_at_once() -> None:
     assert plan_steps(cluster(m1=VERSION, w2="0.3.0"), VERSION) == [(VERSION, ("w2",))]
+
+
+@pytest.mark.parametrize("managers", [FLOOR, next_release(FLOOR)])
+def test_a_worker_at_the_floor_gets_one_package(managers: str) -> None:
+    steps = plan_steps(cluster(m1=managers, w2=FLOOR), managers)
+    assert [step.release for step in steps if "w2" in step.ids] == [VERSION]
 
 
 THREE = {"m1": LAST, "m2": LAST, "m3": LAST}
