@@ -45,6 +45,7 @@ from manager.diagnosis.shortage_problems import (
     shortage_problems,
 )
 from manager.diagnosis.stopped_stacks import stopped_stack_problems
+from manager.diagnosis.update_advice import held_drain_problems
 from manager.diagnosis.volume_change_problems import volume_change_problems
 from manager.routes import proxy_service
 from manager.routes.monitor import RouteMonitor
@@ -62,6 +63,7 @@ CHECKS: Sequence[Check] = (
     connectivity_problems,
     node_problems,
     service_problems,
+    held_drain_problems,
     stopped_stack_problems,
     crash_problems,
     port_problems,

@@ -31,6 +31,7 @@ class ClusterSnapshot:
     routes: RouteReadings | None = None
     focus: Sequence[Service] = ()  # if there are any, a check may skip the other services
     own: ManagerAddress | None = None  # the manager that answers, with the address that it has now
+    silent_nodes: Mapping[str, frozenset[str]] = dataclasses.field(default_factory=dict)
 
     @functools.cached_property
     def nodes(self) -> list[Node]:

@@ -64,6 +64,7 @@ def service_problems(snapshot: ClusterSnapshot) -> list[Problem]:
         tasks = view.find(Task, service_id=service.id)
         status = count_service_tasks(service, tasks, down)
         found += check_service(survey, service, tasks, status, snapshot.history)
+        found += update_advice.held_scaling_problems(snapshot, service)
     return sort_problems(found)
 
 

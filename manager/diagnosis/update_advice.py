@@ -1,6 +1,6 @@
 """Explains updates and rollbacks that are paused, or that wait although all tasks run.
 
-Drains that wait for a group are explained here, too.
+Drains and scalings that wait are explained here, too.
 """
 
 from collections.abc import Iterator, Sequence
@@ -13,6 +13,7 @@ from common.protocol.problem import Problem
 from common.reason_codes import GROUP_WAITS, NODE_WAITS, Reason
 from manager.diagnosis import failure_advice, task_advice, ways_back
 from manager.diagnosis.advice import Advice, service_update_command
+from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.placement_analyzer import PlacementAnalyzer
 from manager.orchestrator import dependencies, tight_updates
 from manager.orchestrator.reconcile_state import has_exited
@@ -21,7 +22,9 @@ from manager.queries import group_majority
 from manager.queries.nodes import hostname_or_id
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.view import View
-from manager.verdicts import outside_causes
+from manager.verdicts import held_stops, outside_causes
+
+_WAIT = "wait: it goes on by itself"
 
 
 def explain_paused_update(
@@ -103,6 +106,25 @@ def group_wait_problems(view: View, service: Service, tasks: Sequence[Task]) -> 
         reasons = (f"the drain {obstacle.text}",)
         remedy = group_majority.ways_out(view, service)
         yield Problem.for_service(service, text, remedy, reasons, "warning")
+
+
+def held_drain_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
+    """Yield a warning for each replica that a drain must not stop yet."""
+    view = snapshot.view
+    for node in snapshot.nodes:
+        held = held_stops.of_drain(view, node, snapshot.now, lambda: snapshot.silent_nodes)
+        for service, task, wait in held:
+            replica = f"replica {task.slot}" if task.slot else "its task"
+            text = f"{replica} stays on {hostname_or_id(node)}, which is drained"
+            yield Problem.for_service(service, text, _WAIT, (f"the drain {wait}",), "warning")
+
+
+def held_scaling_problems(snapshot: ClusterSnapshot, service: Service) -> Iterator[Problem]:
+    held = held_stops.of_scaling(
+        snapshot.view, service, snapshot.now, lambda: snapshot.silent_nodes
+    )
+    if held is not None:
+        yield Problem.for_service(service, "has too many replicas", _WAIT, (held.text,), "warning")
 
 
 def _place(view: View, task: Task) -> str:

@@ -15,6 +15,7 @@ from common.model.task import Task, TaskState
 from common.readiness_verdict import VerdictState
 from manager.orchestrator import dependencies, update
 from manager.orchestrator.reconcile_state import (
+    SilentNodes,
     has_completed,
     is_unassigned,
     node_is_down,
@@ -23,7 +24,7 @@ from manager.orchestrator.reconcile_state import (
 )
 from manager.specs import defaults, extensions, revisions
 from manager.store.store import Store, View
-from manager.verdicts import asked_changes, progress
+from manager.verdicts import asked_changes, held_stops, progress
 from manager.verdicts.failure_tracker import FailureTracker
 from manager.verdicts.progress import ProgressState, ServiceProgress
 from manager.verdicts.rollout_evaluator import ProgressByService, RolloutEvaluator, RouteChecker
@@ -57,6 +58,7 @@ async def stream_reports(
     rollback: bool = False,
     forced: bool = False,
     revision: int | None = None,
+    silent_nodes: SilentNodes = dict,
 ) -> AsyncGenerator[VerdictReport, None]:
     """Yield reports, up to the first whose verdict is not WAITING.
 
@@ -76,6 +78,7 @@ async def stream_reports(
                 own = overtaken
             elif own.state is ProgressState.LIVE or own.is_ready:
                 unrun.pop(one.id, None)
+            own = _with_held_scaling(view, own, now, silent_nodes)
             found[one.spec.name] = with_wait(view, _with_awaited(view, own, now, visited), now)
         return found
 
@@ -150,6 +153,20 @@ def _of_overtaken(view: View, id: str, asked: asked_changes.AskedChange) -> Serv
         f"history {service.spec.name}"
     )
     return ServiceProgress("overtaken", ProgressState.FAILED, reason)
+
+
+def _with_held_scaling(
+    view: View, found: ServiceProgress, now: dt.datetime, silent: SilentNodes
+) -> ServiceProgress:
+    """A surplus replica that has to stay does not answer for the one that is to replace it."""
+    if found.service is None or found.reason or found.verdict is VerdictState.FAILED:
+        return found
+    held = held_stops.of_scaling(view, found.service, now, silent)
+    if held is None:
+        return found
+    if held.is_long and found.is_ready:  # as in an update, a node that is down follows later
+        return dataclasses.replace(found, text=held.text)
+    return dataclasses.replace(found, text=held.text, state=ProgressState.WAITING, reason=held.text)
 
 
 def _was_stopped_while_paused(view: View, service: Service) -> bool:

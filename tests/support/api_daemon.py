@@ -121,6 +121,7 @@ def manager_on(store: Any, ids: IdGenerator) -> Any:
         port_faults=[],
         resource_reports={},
         node_pressure={},
+        silent_nodes={},
         address="127.0.0.1:2377",
         route_monitor=monitor,
         route_traffic=_no_usage,

@@ -200,6 +200,7 @@ class DiagnosisRoutes:
             rollback=params.strict_flag(request, "rollback"),
             forced=params.strict_flag(request, "forced"),
             revision=params.number(request, "revision"),
+            silent_nodes=lambda: manager.silent_nodes,
         )
         return await stream_json_objects(request, while_leading(manager, reports), JSON_LINES)
 
@@ -273,6 +274,7 @@ def _snapshot(manager: "Manager", clock: Clock) -> "ClusterSnapshot":
         manager.resource_reports,
         manager.node_pressure,
         own=ManagerAddress(node_id=manager.node_id, address=manager.address),
+        silent_nodes=manager.silent_nodes,
     )
 
 

@@ -108,15 +108,22 @@ class NodeRoutes:
         return json_response(found)
 
     async def list_drain_waits(self, request: web.Request) -> web.StreamResponse:
-        """List why members of groups stay on a drained node, and with `silent`, silent nodes."""
+        """List why members of groups stay on a drained node.
+
+        With `silent`, also list the waits that are usually short, and the silent nodes.
+        """
         from manager.queries.group_majority import drain_waits  # only managers need it
         from manager.queries.nodes import hostname_or_id
+        from manager.verdicts import held_stops
 
         manager = leading_manager(self._daemon)
         node = manager.api.nodes.get(request.match_info["id"])
         view = manager.store.view()
         waits = drain_waits(view, node.id)
         if params.flag(request, "silent"):
+            now = self._daemon.clock.now()
+            held = held_stops.of_drain(view, node, now, manager.dispatcher.silent_nodes)
+            waits += sorted(f"{service.spec.name} {wait}" for service, _, wait in held)
             waits += sorted(
                 f"node {hostname_or_id(silent)} is silent; tasks that depend on it move when it "
                 "answers or is marked down"
