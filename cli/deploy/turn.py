@@ -2,11 +2,13 @@
 
 A stack has one running deployment, and the next one ends it. The leader refuses a request if
 another has begun since its sender has read the history, so no two can take the same turn.
+Of two commands that want different specs for a service, the one that began later wins.
 """
 
+import datetime as dt
 import math
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 import click
@@ -16,7 +18,10 @@ from cli.client.errors import CliError
 from cli.output import format as fmt
 from cli.waiting.deployment import fetch_history, last_deployment_number
 from cli.waiting.status_line import REMINDER_S
+from common.release_versions import FIRST, is_older
 
+_BEGAN_AT_RELEASE = "0.9.0"
+_TOO_LATE = "since this one began, so nothing was changed; if yours should run, deploy again"
 _POLL_S = 0.5
 
 History = Mapping[str, Any]
@@ -29,6 +34,8 @@ class Turn:
         self._patience_s = timeout_s or math.inf
         self._quiet = quiet
         self._first: History | None = None  # as the command has found it
+        self._named: frozenset[str] = frozenset()
+        self._covered: frozenset[str] = frozenset()
 
     def wait(
         self,
@@ -44,10 +51,48 @@ class Turn:
         """
         if self._first is None:
             self._first = history
+        self._named, self._covered = frozenset(named), frozenset(covered)
+        return self._wait(client, stack, history, self._first, unchanged=())
+
+    def take(self, client: Client, history: History, request: dict[str, Any]) -> bool:
+        """Complete `request`, or return False after a further wait. Raises CliError.
+
+        Only with its built images does it show whether it changes a service of another deployment.
+        One that both want alike, such as their migration, is neither corrected nor taken back.
+        """
+        if self._first is None:
+            return True
+        stack = request["Stack"]["Name"]
+        if "Now" in self._first and not is_older(history.get("Release", FIRST), _BEGAN_AT_RELEASE):
+            request["BeganAt"] = self._first["Now"]
+        newer = _newer_changes(history, self._first, self._named)
+        steps = _running_steps(history)
+        written = {step["Name"] for step in steps if step["IsChanged"] and not step["IsHeld"]}
+        if not newer and written.isdisjoint(self._named):
+            return True
+        parts = client.post(f"/shoal/stacks/{stack}/deployments", request, dryRun=True)["Parts"]
+        kept = {one["Name"] for one in parts if (one["Kind"], one["Action"]) == ("service", "keep")}
+        if name := min(newer.keys() - kept, default=""):
+            raise CliError(f"deployment {newer[name]} has changed {name} {_TOO_LATE}")
+        return not self._wait(client, stack, history, self._first, unchanged=kept & written)
+
+    def _wait(
+        self,
+        client: Client,
+        stack: str,
+        history: History,
+        first: History,
+        unchanged: Collection[str],
+    ) -> bool:
         rounds = 0
         while True:
-            _check_not_outdated(stack, history, self._first, named, covered)
-            if not (awaited := _awaited_services(history, named, covered)):
+            _check_not_undoing(stack, history, first, self._covered)
+            newer = _newer_changes(history, first, self._named)
+            awaited = _unfinished_services(history)
+            if not newer:
+                corrected = self._named.difference(unchanged)
+                awaited = _cut_off(history, self._named, corrected, self._covered)
+            if not awaited:
                 return rounds > 0
             what = f"deployment {last_deployment_number(history)} of {stack}"
             what += f", which is not done with {fmt.truncated_list(awaited)}"
@@ -62,44 +107,71 @@ class Turn:
             history = fetch_history(client, stack)
 
 
-def _awaited_services(
-    history: History, named: Collection[str], covered: Collection[str]
-) -> list[str]:
-    """Return the services whose release would be cut off, unless this is a correction."""
-    running = next(iter(history["Deployments"]), None)
-    if running is None or running["State"] != "running":
-        return []
-    steps = running["Services"]
+def _running_steps(history: History) -> list[Mapping[str, Any]]:
+    running = (last for last in history["Deployments"][:1] if last["State"] == "running")
+    return [step for last in running for step in last["Services"]]
+
+
+def _unfinished_services(history: History) -> list[str]:
+    steps = _running_steps(history)
     # When all are ready, the routes of the changed ones are still judged.
-    unfinished = (
+    return sorted(
         [step["Name"] for step in steps if not step["IsReady"]]
         or [step["Name"] for step in steps if step["IsChanged"]]
         or [step["Name"] for step in steps]
     )
+
+
+def _cut_off(
+    history: History, named: frozenset[str], corrected: frozenset[str], covered: frozenset[str]
+) -> list[str]:
+    """Return the services whose release would be cut off, unless this is a correction."""
+    steps, unfinished = _running_steps(history), _unfinished_services(history)
     changed = {step["Name"] for step in steps if step["IsChanged"]}
-    if changed.intersection(unfinished, named):
+    if changed.intersection(unfinished, corrected):
         return []  # the others may be waiting for the very fault that this correction mends
-    is_included = any(step["Name"] in named for step in steps)
-    return sorted(name for name in unfinished if not (is_included and name in covered))
+    is_included = named <= {step["Name"] for step in steps}
+    return [name for name in unfinished if not (is_included and name in covered)]
 
 
-def _check_not_outdated(
-    stack: str, history: History, first: History, named: Collection[str], covered: Collection[str]
-) -> None:
-    """Raise CliError if this command could undo what somebody has done since it read `first`."""
-    end = "since this one began, so nothing was changed; if yours should run, deploy again"
-    began_after = last_deployment_number(first)
-    if last_deployment_number(history) < began_after:
-        raise CliError(f"stack {stack} was removed {end}")
-    if stopped := (_stopped(history) - _stopped(first)).intersection(covered):
-        raise CliError(f"{min(stopped)} was stopped {end}")
+def _later_deployments(history: History, first: History) -> Iterator[Mapping[str, Any]]:
+    """Yield those that somebody has started since the command has read `first`."""
     automatic = {past["RolledBackBy"] for past in history["Deployments"]}
     for later in history["Deployments"]:
-        if later["Number"] > began_after and later["Number"] not in automatic:
-            guarded = covered if later["RollbackTo"] else named
-            for step in later["Services"]:
-                if step["IsChanged"] and step["Name"] in guarded:
-                    raise CliError(f"deployment {later['Number']} has changed {step['Name']} {end}")
+        if later["Number"] > last_deployment_number(first) and later["Number"] not in automatic:
+            yield later
+
+
+def _newer_changes(history: History, first: History, names: Collection[str]) -> dict[str, int]:
+    """Return those of `names` that a newer command has changed, with its deployment's number."""
+
+    def is_newer(later: Mapping[str, Any]) -> bool:
+        if "BeganAt" not in later or "Now" not in first:  # from a leader before 0.9.0
+            return True
+        at = dt.datetime.fromisoformat
+        return at(later["BeganAt"]) >= at(first["Now"])
+
+    return {
+        step["Name"]: later["Number"]
+        for later in filter(is_newer, _later_deployments(history, first))
+        for step in later["Services"]
+        if step["IsChanged"] and step["Name"] in names
+    }
+
+
+def _check_not_undoing(
+    stack: str, history: History, first: History, covered: Collection[str]
+) -> None:
+    """Raise CliError if somebody has taken back one of the services since `first`."""
+    if last_deployment_number(history) < last_deployment_number(first):
+        raise CliError(f"stack {stack} was removed {_TOO_LATE}")
+    if stopped := (_stopped(history) - _stopped(first)).intersection(covered):
+        raise CliError(f"{min(stopped)} was stopped {_TOO_LATE}")
+    for later in _later_deployments(history, first):
+        for step in later["Services"] if later["RollbackTo"] else ():
+            if step["IsChanged"] and step["Name"] in covered:
+                number = later["Number"]
+                raise CliError(f"deployment {number} has changed {step['Name']} {_TOO_LATE}")
 
 
 def _stopped(history: History) -> set[str]:

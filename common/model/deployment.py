@@ -163,6 +163,8 @@ class DeploymentRequest(DeploymentOptions, frozen=True, kw_only=True):
     overwrite_env: bool = False  # the variables replace the stored ones, whoever has stored them
     only_variables: bool = False  # from `stack env`, and so no new release
     start: bool = False  # the services of `stack` start, if they are stopped
+    # `Now` of the first history that the command has read. It orders overlapping commands.
+    began_at: dt.datetime | None = None
     expires: str = ""  # a duration such as 7d, or "never"; "": as before
 
 

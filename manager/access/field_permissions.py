@@ -131,7 +131,7 @@ WRITTEN: dict[type[Struct], FieldPermissions] = {
     ),
     DeploymentRequest: FieldPermissions(
         "message after request_id author stack prune rollback_on_failure notes accepted_losses"
-        " renew_anon_volumes overwrite_env expires start no_compare only_variables"
+        " renew_anon_volumes overwrite_env expires start no_compare only_variables began_at"
     ),
     ServiceSelection: FieldPermissions("services no_deps"),
     RollbackRequest: FieldPermissions("message after request_id author to accepted_losses stack"),

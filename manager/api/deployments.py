@@ -108,6 +108,7 @@ class DeploymentHistory(Model, frozen=True, kw_only=True):
     deployments: tuple[DeploymentInfo, ...]
     changes: tuple[StackObjectChange, ...]
     rollback_to: int
+    now: dt.datetime  # by the leader's clock
     # These two are always true. Commands up to release 0.5.0 read them.
     enabled: bool
     takes_project_files: bool = False
@@ -171,6 +172,7 @@ class Deployments:
                 changes=tuple(contents.drift_since(whole, found[0])) if found else (),
                 rollback_to=back.number if back is not None else 0,
                 advised_rollback_to=advised.number if advised is not None else 0,
+                now=now,
                 enabled=True,
                 takes_project_files=True,
                 checks_losses=True,
@@ -574,6 +576,7 @@ class Deployments:
             stack=stack,
             parts=parts,
             author=sanitize_audit_text(request.author),
+            began_at=request.began_at,
             unnumbered=unnumbered,
             keep_scale=keep_scale,
         )

@@ -4,6 +4,7 @@ The copy refers to networks, secrets and configs by name, because a rollback may
 again. It has no data of secrets and configs: their versions stay in the store instead.
 """
 
+import datetime as dt
 import functools
 import zlib
 from collections.abc import Iterator
@@ -43,6 +44,7 @@ class DeploymentContents(Model, frozen=True, kw_only=True):
     stack: StackSpec
     parts: tuple[StackObjectChange, ...] = ()
     author: str = ""
+    began_at: dt.datetime | None = None  # as in `DeploymentRequest`
     # The services without a number of replicas in the file, and those that keep their current one
     unnumbered: tuple[str, ...] | None = None
     keep_scale: tuple[str, ...] = ()

@@ -44,6 +44,7 @@ class DeploymentInfo(Model, frozen=True, kw_only=True):
     state: str
     verdict: VerdictState
     is_untried: bool  # it has changed only stopped services, which have not run since
+    began_at: dt.datetime  # when its command began; `created_at` if that has not said it
     created_at: dt.datetime
     finished_at: dt.datetime | None
     by: str
@@ -94,6 +95,7 @@ def describe_deployment(view: View, deployment: Deployment, now: dt.datetime) ->
         state=deployment.state,
         verdict=deployment.verdict,
         is_untried=untried_deployments.is_untried(view, deployment),
+        began_at=contents.unpack(deployment).began_at or deployment.created_at,
         created_at=deployment.created_at,
         finished_at=deployment.finished_at,
         by=deployment.by,

@@ -216,7 +216,8 @@ def deploy(
     started = None
     while started is None:
         loaded, request = prepare()
-        started = _start(client, request, is_partial=bool(options["services"]))
+        if turn.take(client, loaded.checkout.deployed.history, request):
+            started = _start(client, request, is_partial=bool(options["services"]))
     spec, deployed = loaded.stack.spec, loaded.checkout.deployed
     if options["keep_env"]:
         kept_variables.remember(loaded.checkout)

@@ -195,26 +195,45 @@ async def test_the_wait_has_a_limit_and_a_whole_deployment_has_none(cluster):
 
 
 @pytest.mark.parametrize(
-    ("other", "code", "result"),
-    [("web", 0, ["docs:2", "web:3", "worker:1"]), ("docs", 1, ["docs:3", "web:1", "worker:1"])],
+    ("other", "release", "is_newer", "code", "result"),
+    [
+        ("web", 3, True, 0, ["docs:2", "web:3", "worker:1"]),
+        ("docs", 3, True, 1, ["docs:3", "web:1", "worker:1"]),
+        ("docs", 2, True, 0, ["docs:2", "web:1", "worker:1"]),
+        ("docs", 3, False, 0, ["docs:2", "web:1", "worker:1"]),
+    ],
 )
-async def test_a_deployment_that_begins_meanwhile_is_followed_but_not_replaced(
-    cluster, monkeypatch, other, code, result
+async def test_a_deployment_that_begins_meanwhile_is_replaced_only_by_a_newer_command(
+    cluster, monkeypatch, other, release, is_newer, code, result
 ):
     start, rivals = stack_deploy.start_deployment, []
     with monkeypatch.context() as patch:
         patch.setattr(stack_deploy, "start_deployment", lambda *call: exit_with(rivals, call[1:]))
-        await deploy(cluster, f"shop {other}", shop(**{other: 3}))
+        await deploy(cluster, f"shop {other}", shop(**{other: release}))
+    await asyncio.sleep(1)
 
     def start_second(client, path, request):
         if rivals:
-            start(client, *rivals.pop())
+            rival = rivals.pop()[1]
+            start(client, path, rival | ({"BeganAt": None} if is_newer else {}))
         return start(client, path, request)
 
     monkeypatch.setattr(stack_deploy, "start_deployment", start_second)
     await deploy(cluster, "shop docs", shop(docs=2), code=code)
     assert await cluster.settle()
     assert images(cluster) == result
+
+
+@pytest.mark.parametrize("named", ["", "migrate"])
+@pytest.mark.parametrize("gap_s", [0, 5])
+async def test_two_pipelines_share_a_changed_migration(cluster, named, gap_s):
+    file = shop(web=2, worker=2, migrate="slow")
+    async with asyncio.TaskGroup() as group:
+        group.create_task(deploy(cluster, f"shop {named} web", file))
+        await asyncio.sleep(gap_s)
+        group.create_task(deploy(cluster, f"shop {named} worker", file))
+    assert images(cluster) == ["docs:1", "web:2", "worker:2"]
+    assert states(cluster) == ["succeeded"] * 3
 
 
 def exit_with(requests, request):
