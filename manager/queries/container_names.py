@@ -1,7 +1,8 @@
 """Decides which stack has a `container_name` on a network that stacks share. Does no I/O.
 
 The first stack keeps a name for as long as any service there asks for it. If it passed to the next
-one, a staging from the same file would get the visitors whenever production is down.
+one, a staging from the same file would get the visitors whenever production is down. Only a stack
+that expires gives way to one that does not.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -49,10 +50,22 @@ def decide_owners(view: View, network: Network, before: Collection[Service] = ()
             owners[name] = successor
         elif _is_forgotten(view, owners[name]) and _takes_over(network, services, name, before):
             owners[name] = stack_of(claimant)
+    for name, owner in owners.items():
+        if _is_preview(view, owner):
+            stacks = (stack_of(one) for one in services if name in _asked_names(one, network))
+            owners[name] = next((one for one in stacks if not _is_preview(view, one)), owner)
     for service in services:
         if service.spec.name.lower() in owners:
             owners[service.spec.name.lower()] = stack_of(service)
     return owners
+
+
+def _asked_names(service: Service, network: Network) -> list[str]:
+    return [claimed_name(service, network), *aliases_on(service, network)]
+
+
+def _is_preview(view: View, stack: str) -> bool:
+    return any(stored.expiry is not None for stored in view.find(Stack, name=stack.lower()))
 
 
 def _successor(network: Network, services: Sequence[Service], name: str, owner: str) -> str:
@@ -87,12 +100,31 @@ def _takes_over(
 
 
 def warnings(view: View, service: Service) -> Iterator[str]:
-    """Say where other stacks do not reach `service` by its container name."""
+    """Say where other stacks do not reach `service` by a name that it asks for."""
     name = service.spec.labels.get(CONTAINER_NAME, "").lower()
-    for attachment in service.spec.task_template.networks if name else ():
+    for attachment in service.spec.task_template.networks:
         network = view.get(Network, attachment.target)
-        if network is not None and (obstacle := _obstacle(view, service, network, name)):
+        if network is None:
+            continue
+        if name and (obstacle := _obstacle(view, service, network, name)):
             yield f"container_name {name} of {service.spec.name} {obstacle}"
+        for alias in _taken_aliases(view, service, network):
+            yield (
+                f"the name {alias} of {service.spec.name} is the container_name of another stack "
+                f"on network {network.spec.name}; use the name {service.spec.name} there"
+            )
+
+
+def _taken_aliases(view: View, service: Service, network: Network) -> list[str]:
+    aliases = set(aliases_on(service, network)).intersection(network.container_names)
+    aliases.discard(claimed_name(service, network))
+    owners = decide_owners(view, network) if aliases else {}
+    return sorted(
+        alias
+        for alias in aliases
+        if owners.get(alias, stack_of(service)) != stack_of(service)
+        if view.has(Service, stack=owners[alias])  # the name of a removed stack leads to aliases
+    )
 
 
 def claims_on_removed_stacks(view: View, network: Network) -> Iterator[tuple[Service, str]]:

@@ -51,6 +51,16 @@ async def reached(cluster, name="blog-app", asker="proxy"):
     }
 
 
+@pytest.mark.parametrize(("first", "owner"), [("pr --expires 1d", "shop_redis"), ("pr", "pr_app")])
+async def test_a_later_service_gets_its_name_from_a_preview_or_a_warning(first, owner):
+    async with cluster_with_proxy() as cluster:
+        await deploy(cluster, first, {"app": PLAIN | {"container_name": "redis"}})
+        said = await deploy(cluster, "shop", {"redis": PLAIN})
+        assert await reached(cluster, "redis") == {owner}
+        assert await reached(cluster, "redis", "pr_app") == {"pr_app"}
+        assert ("container_name of another stack" in said) == (owner == "pr_app")
+
+
 async def test_a_staging_never_gets_the_name_of_production():
     async with cluster_with_proxy() as cluster:
         assert "is taken" not in await deploy(cluster, "blog", {"app": APP})
