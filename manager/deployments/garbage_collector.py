@@ -91,10 +91,8 @@ def _delete_files(tx: Tx) -> bool:
 
 
 def _delete_stacks(tx: Tx) -> None:
-    found = tx.find(Stack)
-    left = stacks.stack_names(tx) if found else set()
-    for stack in found:
-        if stack.spec.name not in left and not stack.is_removed:
-            removed_stacks.retire(tx, stack)
-        elif stack.spec.name in left:  # Docker's client may have taken a removed stack's name
+    for stack in tx.find(Stack):
+        if not stacks.has_objects(tx, stack.spec.name):
+            removed_stacks.retire_if_empty(tx, stack.spec.name)
+        else:  # Docker's client may have taken a removed stack's name
             removed_stacks.forget_history(tx, stack.spec.name)

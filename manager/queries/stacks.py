@@ -28,6 +28,12 @@ def stack_names(view: View) -> set[str]:
     }
 
 
+def has_objects(view: View, name: str) -> bool:
+    """Whether `stack_names` has `name`. This reads no object of another stack."""
+    parts = (part for kind in KINDS for part in view.find(kind, stack=name))
+    return not all(map(is_being_removed, parts))
+
+
 def is_being_removed(part: StackObject) -> bool:
     """Whether the object is being removed, or is an old version of a secret or config."""
     if isinstance(part, Service | Network):
@@ -43,7 +49,6 @@ def stack_objects(view: View, name: str, kind: type[P]) -> list[P]:
     """Return the objects of this kind in the stack `name`, oldest first. Runs are left out."""
     return [
         each
-        for each in undeleted_objects(view, kind)
-        if each.spec.labels.get(extension_labels.STACK) == name
-        and not (isinstance(each, Service) and is_one_off_run(each))
+        for each in view.find(kind, stack=name)
+        if not is_being_removed(each) and not (isinstance(each, Service) and is_one_off_run(each))
     ]
