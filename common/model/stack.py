@@ -110,6 +110,7 @@ class Stack(Object, frozen=True, kw_only=True):
     file_origins: FileOrigins | None = None
     expiry: StackExpiry | None = None
     leftover: LeftoverVariables | None = None
+    displaced: tuple[LeftoverVariables, ...] = ()  # those of earlier holders, newest first
 
     @property
     def is_removed(self) -> bool:

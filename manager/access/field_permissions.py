@@ -206,7 +206,9 @@ VISIBLE: dict[type[Struct], FieldPermissions] = {kind: WRITTEN[kind] for kind in
     secret.Config: FieldPermissions(f"{_OBJECT} data_version needed_by spec"),
     secret.SecretSpec: FieldPermissions("name labels", "data driver templating"),
     secret.ConfigSpec: FieldPermissions("name labels", "data templating"),
-    Stack: FieldPermissions(f"{_OBJECT} spec", "source inputs file_origins expiry leftover"),
+    Stack: FieldPermissions(
+        f"{_OBJECT} spec", "source inputs file_origins expiry leftover displaced"
+    ),
     node.Node: FieldPermissions(
         f"{_OBJECT} spec description status role manager_status index boot_id spec_version",
         "certificate_issued_at certificate_digest certificate_before join_digest listener volumes"

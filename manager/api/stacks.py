@@ -57,6 +57,7 @@ from manager.queries.stacks import (
     KINDS,
     P,
     StackObject,
+    has_objects,
     stack_names,
     stack_objects,
     undeleted_objects,
@@ -98,6 +99,8 @@ class StackSummary(Model, frozen=True, kw_only=True):
     expires_at: dt.datetime | None = None
     deployment: int = 0  # only from `get_earlier_release`
     leftover: StackInputs | None = None  # only from `get_removed`
+    # The variables of earlier holders of the name; with `inputs` or `leftover`
+    earlier: tuple[StackInputs, ...] = ()
     # Only `get_removed` sets this, to the spec that the stack had at its removal.
     removed: StackSpec | None = None
     still_removed: tuple[ServiceSpec, ...] = ()  # see `history.services_still_removed`
@@ -157,6 +160,7 @@ class Stacks:
             raise caller.missing_role_error(AccessRole.DEPLOY)
         pending = repeated_specs.pending_specs(view, history.list_deployments(view, name))
         found = _with_removed_services(view, replace(found, pending=pending))
+        found = replace(found, earlier=self._earlier_variables(name))
         inputs = next((stack.inputs for stack in view.find(Stack, name=name)), None)
         return replace(found, inputs=stack_variables.inputs_for_caller(self._whole(), name, inputs))
 
@@ -176,6 +180,12 @@ class Stacks:
         inputs = stack_variables.variables_to_copy(self._whole(), name)
         return None if inputs is None else StackSummary(name=name, inputs=inputs)
 
+    def _earlier_variables(self, name: str) -> tuple[StackInputs, ...]:
+        records = removed_stacks.readable_earlier(self._whole(), name)
+        return tuple(
+            StackInputs(files=one.files, project_files=one.project_files) for one in records
+        )
+
     def _whole(self) -> View:
         with acting_as(None):
             return self._store.view()
@@ -187,10 +197,10 @@ class Stacks:
         with acting_as(None):
             view = self._store.view()
         leftover = removed_stacks.readable_leftover(view, name)
-        if leftover is None or name in stack_names(view):
+        if leftover is None or has_objects(view, name):
             return None
         inputs = stack_variables.inputs_for_caller(view, name, leftover)
-        found = StackSummary(name=name)
+        found = StackSummary(name=name, earlier=self._earlier_variables(name))
         if inputs is not None and any(file.variables for file in inputs.files):
             # Commands of release 0.7.0 would demand the remembered files of any other project.
             found = replace(found, leftover=replace(inputs, options=None))
@@ -404,6 +414,7 @@ class Stacks:
             # A new stack under the name of an expired one keeps the volumes that are left.
             expiry=None if expiry is None or expiry.is_over else expiry,
             leftover=removed_stacks.leftover_beside(tx, spec.name, spec.inputs),
+            displaced=removed_stacks.displaced_by(tx, spec.name, spec.inputs),
         )
         if stack.is_removed:  # it has neither a compose file nor inputs
             stack = replace(stack, inputs=StackInputs())

@@ -33,6 +33,7 @@ _SKIPPED = {
     "id", "version", "created_at", "updated_at", "spec_version", "previous_spec",
     "previous_spec_version", "revision", "revisions", "update_status", "job_status", "endpoint",
     "removed_nodes", "isolation", "runtime", "check_duplicate", "service_id", "leftover",
+    "displaced",
 }  # fmt: skip
 # Fields that only group others, and that users need not read before each name
 _GROUPS = {"spec", "task_template", "container_spec", "endpoint_spec", "mode", "replicated"}

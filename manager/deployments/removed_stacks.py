@@ -3,7 +3,11 @@
 The variables may be the only copy of the passwords for those files. They are not the `inputs` of a
 new stack with that name: only a command that asks for them gets them. The deployments are
 suspended: `history.list_deployments` lacks them until one of their readers deploys again.
+
+If somebody else takes the name, the history goes, but the variables stay in `Stack.displaced`.
 """
+
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -19,7 +23,7 @@ from common.model.volume import VolumeRecord
 from manager.deployments import contents, history
 from manager.deployments.contents import DeploymentContents
 from manager.queries import pull_credentials
-from manager.queries.stacks import stack_names, stack_objects
+from manager.queries.stacks import has_objects, stack_objects
 from manager.store.node_version_checks import cluster_supports
 from manager.store.view import Tx, View
 
@@ -30,7 +34,7 @@ def retire(tx: Tx, stack: Stack) -> None:
     """Replace `stack` with what stays of it. Call this before its objects are removed."""
     name = stack.spec.name
     leftover = _leftover_after_removal(tx, stack)
-    if leftover is None or name in stack_names(tx):
+    if leftover is None or has_objects(tx, name):
         forget_history(tx, name)
     # The leftovers of an earlier stack with this name have other readers, who must not get this
     # history.
@@ -38,16 +42,21 @@ def retire(tx: Tx, stack: Stack) -> None:
         _suspend_history(tx, name, leftover.readers)
     for deployment in tx.find(Deployment, stack=name):
         tx.delete(Deployment, deployment.id)
+    displaced = stack.displaced if _has_volumes(tx, name) else ()
+    if leftover is None and displaced:
+        leftover, displaced = displaced[0], displaced[1:]
     if leftover is None:
         tx.delete(Stack, stack.id)
     else:
-        tx.put(Stack(id=stack.id, spec=Annotations(name=name), leftover=leftover))
+        tx.put(
+            Stack(id=stack.id, spec=Annotations(name=name), leftover=leftover, displaced=displaced)
+        )
 
 
 def retire_if_empty(tx: Tx, name: str) -> None:
     """Retire a stack whose last object has gone, while the caller who removed that is known."""
     for stack in tx.find(Stack, name=name):
-        if not stack.is_removed and stack.spec.name not in stack_names(tx):
+        if stack.spec.name == name and not stack.is_removed and not has_objects(tx, name):
             retire(tx, stack)
 
 
@@ -97,7 +106,10 @@ def readable_stack(view: View, name: str) -> StackSpec | None:
     Return None if the name is in use again, or if the caller may not read its variables.
     """
     suspended = history.list_suspended(view, name)
-    if not suspended or readable_leftover(view, name) is None or name in stack_names(view):
+    leftover = _leftover(view, name)
+    if not suspended or leftover is None or not _may_read(leftover, name):
+        return None
+    if has_objects(view, name):
         return None
     return contents.unpack(suspended[0]).at_removal
 
@@ -126,13 +138,13 @@ def forget_history(tx: Tx, name: str) -> None:
 
 def delete_without_volumes(tx: Tx) -> None:
     """Delete what is left of the removed stacks whose last volume has gone."""
-    keepers = [stack for stack in tx.all(Stack) if stack.leftover is not None]
+    keepers = [stack for stack in tx.all(Stack) if stack.leftover or stack.displaced]
     for stack in (stack for stack in keepers if not _has_volumes(tx, stack.spec.name)):
         forget_history(tx, stack.spec.name)
         if stack.is_removed and stack.expiry is None:
             tx.delete(Stack, stack.id)
         else:  # a namesake, or an expiry that has not ended
-            tx.put(replace(stack, leftover=None))
+            tx.put(replace(stack, leftover=None, displaced=()))
 
 
 def leftover_beside(view: View, name: str, inputs: StackInputs | None) -> LeftoverVariables | None:
@@ -144,26 +156,65 @@ def leftover_beside(view: View, name: str, inputs: StackInputs | None) -> Leftov
     return leftover if leftover is not None and _has_variables(leftover.inputs) else None
 
 
-def readable_leftover(view: View, name: str) -> StackInputs | None:
-    """Return the variables of the removed stack `name`, if the caller may have them.
+def displaced_by(tx: Tx, name: str, inputs: StackInputs | None) -> tuple[LeftoverVariables, ...]:
+    """Return `Stack.displaced` for a stack that stores `inputs`.
 
-    `view` is the whole store. Rights for the name do not suffice: patterns give them to many.
+    Only the record that a returning stack was made from is used up.
     """
-    leftover = _leftover(view, name)
-    if leftover is None:
-        return None
+    stack = _with_volumes(tx, name)
+    if stack is None or not cluster_supports(tx, "displaced_variables"):
+        return ()
+    if not _has_variables(inputs):
+        return stack.displaced
+    records = _records(stack)
+    was_taken = any(service.created_at < tx.now for service in stack_objects(tx, name, Service))
+    used = _readable(records, name)[:1] if stack.is_removed and not was_taken else []
+    return tuple(one for one in records if one not in used and _has_variables(one.inputs))
+
+
+def readable_leftover(view: View, name: str) -> StackInputs | None:
+    """Return the variables of the last removed stack `name` that the caller may have.
+
+    `view` is the whole store.
+    """
+    stack = _with_volumes(view, name)
+    records = _readable(_records(stack), name) if stack is not None else []
+    return records[0].inputs if records else None
+
+
+def readable_earlier(view: View, name: str) -> list[StackInputs]:
+    """Return the variables of those removed stacks whose name was taken since, newest first."""
+    stack = _with_volumes(view, name)
+    if stack is None:
+        return []
+    records = _records(stack) if has_objects(view, name) else stack.displaced
+    return [record.inputs for record in _readable(records, name) if _has_variables(record.inputs)]
+
+
+def _records(stack: Stack) -> list[LeftoverVariables]:
+    return [record for record in (stack.leftover, *stack.displaced) if record is not None]
+
+
+def _readable(records: Sequence[LeftoverVariables], name: str) -> list[LeftoverVariables]:
+    return [record for record in records if _may_read(record, name)]
+
+
+def _may_read(record: LeftoverVariables, name: str) -> bool:
+    """Rights for the name do not suffice: patterns give them to many."""
     caller = non_admin_caller()
     if caller is None:
-        return leftover.inputs
-    is_reader = caller_key(caller.via, caller.name) in leftover.readers
-    return leftover.inputs if is_reader and caller.can_access_stack(name) else None
+        return True
+    return caller_key(caller.via, caller.name) in record.readers and caller.can_access_stack(name)
 
 
 def _leftover(view: View, name: str) -> LeftoverVariables | None:
-    for stack in view.find(Stack, name=name):
-        if stack.spec.name == name and stack.leftover and _has_volumes(view, name):
-            return stack.leftover
-    return None
+    stack = _with_volumes(view, name)
+    return stack.leftover if stack is not None else None
+
+
+def _with_volumes(view: View, name: str) -> Stack | None:
+    found = (stack for stack in view.find(Stack, name=name) if stack.spec.name == name)
+    return next(found, None) if _has_volumes(view, name) else None
 
 
 def _has_variables(inputs: StackInputs | None) -> bool:

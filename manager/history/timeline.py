@@ -271,7 +271,8 @@ def _update_state(service: Service) -> str:
 
 def _is_by_leader(old: Stack, new: Stack) -> bool:
     """Whether the leader has only counted a stack's time, or dropped its namesake's variables."""
-    if old.leftover != new.leftover and (old.source, old.inputs) == (new.source, new.inputs):
+    has_dropped = (old.leftover, old.displaced) != (new.leftover, new.displaced)
+    if has_dropped and (old.source, old.inputs) == (new.source, new.inputs):
         return True
     if old.expiry is None or new.expiry is None:
         return False

@@ -64,6 +64,9 @@ GATES: dict[str, Gate] = {
         "options of single services",
         fields={"Stack": ("inputs.options.earlier", "leftover.inputs.options.earlier")},
     ),
+    "displaced_variables": Gate(
+        "0.9.0", "variables of earlier holders of a name", fields={"Stack": ("displaced",)}
+    ),
     "container_names": Gate(
         "0.8.0", "container names on external networks", fields={"Network": ("container_names",)}
     ),

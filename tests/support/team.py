@@ -44,7 +44,7 @@ class Team:
             sent = await self._http.request(method, path, json=body, params=params, headers=headers)
             if sent.status >= 400:
                 raise ApiError(sent.status, (await sent.json())["message"])
-            return await sent.json()
+            return await sent.json() if await sent.read() else None
 
         return [] if path == "/shoal/nodes/paths" else self._loop.run_until_complete(ask())
 

@@ -7,10 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import click
+import msgspec
 from msgspec.structs import replace
 
 from cli.client.client import Client
-from cli.client.deployed_stack import fetch_deployed_stack
+from cli.client.deployed_stack import fetch_deployed_stack, stack_path
 from cli.client.errors import CliError
 from cli.commands.stacks.compose_options import accept_option, no_compare_option
 from cli.commands.stacks.stack_deployments import (
@@ -120,11 +121,28 @@ def get_variable(client: Client, file: str | None, stacks: tuple[str, ...], name
 
 @env.command("export")
 @_file_option
+@click.option(
+    "--earlier",
+    is_flag=True,
+    help="Print those of a removed stack whose name somebody else has taken since.",
+)
 @optional_stack_argument("stack")
 @pass_client
-def export_variables(client: Client, file: str | None, stack: str) -> None:
+def export_variables(client: Client, file: str | None, earlier: bool, stack: str) -> None:
     """Print all variables and values, as a file for --env-file."""
-    inputs = _read(client, stack)[1]
+    if not earlier:
+        _export(stack, _read(client, stack)[1], file)
+        return
+    records = client.get(stack_path(stack), inputs=True, removed=True).get("Earlier")
+    if not records:
+        raise CliError(f"no earlier stack {stack} has left variables that you may read")
+    for index, record in enumerate(reversed(records)):  # in a file, the last line wins
+        if index:
+            click.echo("# Of the next stack with this name:")
+        _export(stack, msgspec.convert(record, StackInputs), file)
+
+
+def _export(stack: str, inputs: StackInputs, file: str | None) -> None:
     variables = _values_by_name(inputs)
     if file is not None:
         paths = {stored.path for stored in inputs.files} - {PROJECT}

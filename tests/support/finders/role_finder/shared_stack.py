@@ -5,6 +5,7 @@ send. The guest stores variables, options and choices of paths that aim at them.
 
 - No marker reaches the guest: not by an answer, a container, or the log of CI.
 - CI's commands work until the guest has aimed at something, also with a renewed certificate.
+- Whoever removes the stack can read its variables afterwards. A later holder of its name cannot.
 """
 
 import contextlib
@@ -50,6 +51,20 @@ _PROJECT = {
     "data/seed": "seed\n",
     ".gitignore": "*.env\n/data/key\n",
 }
+_WITH_VOLUME = """\
+services:
+  app:
+    image: busybox
+    command: [sleep, "9999"]
+    stop_signal: SIGKILL
+    env_file: .env
+    volumes: [data:/data]
+    deploy: {update_config: {monitor: 1ms}}
+volumes: {data: {}}
+"""
+_RECORD = "marker-of-the-removed-stack"
+_STORED = f"/shoal/stacks/{SHARED}"
+_WITH_RECORDS = f"{_STORED}?inputs=1&removed=1"
 _LINES = (
     "NOTE=${SHOAL_KEY}", "SHOAL_KEY", "NOTE=${UNSET:-$SHOAL_KEY}", "LEVEL=a-${SHOAL_KEY}",
     "NOTE=${SHOAL_KEY:+${UNSET:?$SHOAL_KEY}}",
@@ -117,8 +132,48 @@ class SharedRun(Run):
                 is_done = self._type(dice.choice(("ci", "ci-renewed")), dice.choice(_JOBS))
                 self.counts["jobs" if is_done else "stopped jobs"] += 1
                 self._look()
+            self._clean_up()
+            self._hand_over()
         finally:
             self._clean_up()
+
+    def _hand_over(self) -> None:
+        """Let one role remove a stack with a volume, and another one take its name."""
+        files = {"compose.yaml": _WITH_VOLUME, ".env": f"KEY={_RECORD}\n"}
+        self._expect(self._type("ci", f"stack deploy --resolve-image never {SHARED}", files))
+        self._remove("remover")
+        files[".env"] = "KEY=of-heir\n"
+        for move in self._dice.choices(("secret", "deploy", "remove", "rollback"), k=5):
+            match move:
+                case "secret":  # its removal leaves the name without objects again
+                    body = {"Name": f"{SHARED}_own", "Data": "eA==", "Labels": {STACK: SHARED}}
+                    self._ask("heir", "POST", "/secrets/create", body)
+                    self._ask("heir", "DELETE", f"/secrets/{SHARED}_own")
+                case "deploy":
+                    self._expect(self._type("heir", f"{_DEPLOY} {SHARED}", files))
+                case "remove":
+                    self._remove("heir")
+                case "rollback":
+                    self._type("heir", f"stack rollback {_AT_ONCE} --to 1 {SHARED}")
+            for path in ("/services", "/shoal/history", f"{_STORED}/deployments", _WITH_RECORDS):
+                check_text(self._ask("heir", "GET", path), f"the heir's answer to {path}")
+            if _RECORD not in self._ask("remover", "GET", _WITH_RECORDS):
+                raise Finding("the remover of a stack has lost its variables")
+        self.counts["handovers"] += 1
+
+    def _remove(self, who: str) -> None:
+        if self._dice.random() < 0.5:
+            self._ask(who, "DELETE", _STORED)
+            return
+        for kind in ("services", "networks"):  # as `docker stack rm` does
+            for part in self._api.get(f"/{kind}", filters={"label": [f"{STACK}={SHARED}"]}):
+                self._ask(who, "DELETE", f"/{kind}/{part.get('ID') or part['Id']}")
+
+    def _ask(self, who: str, method: str, path: str, body: object = None) -> str:
+        status, text = self._world.sharers[who].send(method, path, body)
+        self.log.append(f"{who}: {method} {path} -> {status}")
+        self.counts["requests"] += 1
+        return text
 
     def _aim(self) -> None:
         dice, deploy = self._dice, f"{_DEPLOY} --overwrite-env {SHARED}"

@@ -30,7 +30,7 @@ PREVIEW = "blog-1"  # the holders have it by the pattern blog-*
 OWN_STACKS = ("shop", PREVIEW)
 SHARED_STACKS = ("stage", "copy")
 # The further stack of each holder that has the shared ones
-_SHARERS = {"ci": "live", "ci-renewed": "live", "guest": "pr-*"}
+_SHARERS = {"ci": "live", "ci-renewed": "live", "guest": "pr-*", "remover": "pr-*", "heir": "pr-*"}
 
 # These are ports of the lab machine, which has a network of its own.
 REGISTRY, HOST_SERVER = "127.0.0.1:5000", "127.0.0.1:8099"

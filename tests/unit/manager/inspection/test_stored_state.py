@@ -100,7 +100,7 @@ LEFT_OUT = {
         x-shoal.aliases""",
     "it is only in requests": "EnvFile.sources",
     "the stack is removed by then; `stack env ls` lists the variables": """Stack.leftover
-        StackExpiry.is_over Deployment.is_suspended""",
+        Stack.displaced StackExpiry.is_over Deployment.is_suspended""",
     "`not approved` has its result for the caller": "StackInputs.approvals",
     "it only helps to count the time that `expiry` shows": """StackExpiry.created_at
         StackExpiry.left_s""",

@@ -190,6 +190,58 @@ def test_only_those_who_have_deployed_the_stack_get_its_variables(team):
     assert team.env == STORED
 
 
+def take_the_name(team):
+    """Let ci remove the stack, and another role deploy its own variables under that name."""
+    team.role, team.caller = "deploy", "ci"
+    remove(team)
+    team.caller = "other"
+    team.enter("other", {"compose.yaml": COMPOSE, ".env": "PASSWORD=other"})
+    team.run("stack deploy s")
+
+
+def test_a_later_holder_of_the_name_neither_reads_nor_deletes_the_variables(team):
+    take_the_name(team)
+    for line in ("stack env set s A=1", "stack rm s", "stack deploy s"):
+        for team.role, team.caller in (("admin", "root"), ("deploy", "ci")):
+            assert "PASSWORD=rotated" in team.run("stack env export --earlier s")
+        team.caller = "other"
+        assert "no earlier stack" in team.run("stack env export --earlier s", fails=True)
+        answer = team.call("GET", "/shoal/stacks/s", query={"inputs": True, "removed": True})
+        assert "rotated" not in str(answer)
+        if "rm" in line:
+            remove(team)
+        else:
+            team.run(line)
+    assert team.env["PASSWORD"] == "other"
+    team.role, team.caller = "view", "ci"
+    assert "rotated" not in team.run("stack env export --earlier s", fails=True)
+    team.change(VolumeRecord, lambda record: replace(record, copies=()))
+    collect(team)
+    assert "rotated" not in str(team.store.view().find(Stack))
+
+
+def test_each_holder_of_a_name_returns_with_its_own_variables(team):
+    take_the_name(team)
+    for _ in range(2):
+        for caller, password in (("ci", "rotated"), ("other", "other")):
+            remove(team)
+            team.caller = caller
+            team.enter(f"clone-of-{caller}", {"compose.yaml": COMPOSE})
+            team.run("stack deploy s")
+            assert team.env["PASSWORD"] == password
+            assert len(team.store.view().find(Stack)[0].displaced) == 1
+
+
+def test_removing_an_object_under_a_removed_name_makes_no_reader(team):
+    remove(team)
+    team.role, team.caller = "deploy", "other"
+    labels = {"com.docker.stack.namespace": "s"}
+    secret = team.call("POST", "/secrets/create", {"Name": "s_x", "Data": "eA==", "Labels": labels})
+    team.call("DELETE", f"/secrets/{secret['ID']}")
+    collect(team)
+    assert "only-copy" not in team.run("stack env export s", fails=True)
+
+
 @pytest.mark.parametrize(
     "left",
     [
