@@ -209,22 +209,20 @@ def deploy(
             "RollbackOnFailure": rollback_on_failure,
             "Notes": loaded.note_digests,
         }
-        if no_compare:
-            request["NoCompare"] = True
-        return loaded, request
+        return loaded, request | ({"NoCompare": True} if no_compare else {})
 
     started = None
     while started is None:
         loaded, request = prepare()
         if turn.take(client, loaded.checkout.deployed.history, request):
             started = _start(client, request, is_partial=bool(options["services"]))
-    spec, deployed = loaded.stack.spec, loaded.checkout.deployed
+    stack = loaded.stack.spec["Name"]
     if options["keep_env"]:
         kept_variables.remember(loaded.checkout)
     if not waiting.is_quiet:
-        _note_expiry(spec["Name"], expires, deployed.expires_at)
+        _note_expiry(stack, expires, loaded.checkout.deployed.expires_at)
     style = "json" if output == "text" else output
-    follow_deployment(client, spec["Name"], started, waiting, style, may_be_brief=True)
+    follow_deployment(client, stack, started, waiting, style, may_be_brief=True)
 
 
 def _note_expiry(stack: str, expires: str | None, stored_at: str) -> None:
