@@ -8,6 +8,7 @@ from common.config import DaemonConfig
 from common.csi import client as csi
 from common.docker.docker_plugins import DockerPlugins
 from common.ids import IdGenerator
+from common.protocol.front_connections import FrontReport
 from common.protocol.port_checks import PortReport
 from common.protocol.shortages import ShortageReport
 from common.to_process import run_in_process
@@ -57,6 +58,7 @@ from manager.scheduler.scheduler import Scheduler
 from manager.stack_expirer import StackExpirer
 from manager.store.store import Store
 from manager.verdicts.front_checks import FrontChecks
+from manager.verdicts.front_connections import FrontConnections
 from manager.verdicts.fronts import has_front
 from manager.verdicts.port_checks import PortChecks
 from manager.verdicts.route_checks import RouteChecks
@@ -117,6 +119,8 @@ class ManagerComponents:
         dispatcher.add_handler(ShortageReport, shortages.on_report)
         dispatcher.add_observer(shortages)
         monitor = RouteMonitor(self._store, self._clock, own_id, ports, dispatcher.stops)
+        front_connections = FrontConnections(self._store, dispatcher.queue_message)
+        dispatcher.add_handler(FrontReport, front_connections.on_report)
         route_checks = RouteChecks(self._store, self._clock, monitor)
         asks = dispatcher.local_volumes
         moves = VolumeMoves(
@@ -141,7 +145,7 @@ class ManagerComponents:
             Provisioner(self._store, CSIController(self._storage)),
             moves,
             route_checks,
-            FrontChecks(self._store, monitor, dispatcher.stops),
+            FrontChecks(self._store, monitor, dispatcher.stops, front_connections),
             ports,
             shortages,
             AbandonedCopies(self._store, asks),

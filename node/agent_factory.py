@@ -14,6 +14,7 @@ from common.model.node import NodeDescription, TLSInfo
 from common.model.proxy_network import NETWORK_ID
 from common.model.task import Task
 from common.protocol.exec import BackupDownload
+from common.protocol.front_connections import FrontRequest
 from common.protocol.layer_peers import ImagePeer
 from common.protocol.local_volumes import ImagePull
 from common.protocol.port_checks import PortCheck
@@ -35,6 +36,7 @@ from worker.images.registry.peer_layer_fetcher import LayerPeers
 from worker.images.spare_images import SpareImageKeeper
 from worker.pressure.disk_tasks import AgentTasks, TaskFiles
 from worker.pressure.resource_reporter import ResourceReporter
+from worker.probes.front_watcher import FrontWatcher
 from worker.probes.port_checker import PortChecker
 from worker.projects.project_hook import ProjectHook
 from worker.projects.project_mounts import ProjectMounts
@@ -102,6 +104,7 @@ def make_agent(
     gate = ProxyGate(proxy, executor.container_with_visible_sockets)
     agent = Agent(membership, host, executor, handlers, gate=gate)
     agent.add_handler(PortCheck, PortChecker(executor.running_container).check)
+    agent.add_handler(FrontRequest, FrontWatcher(executor.container_with_visible_sockets).answer)
     worker.images.managers = lambda: _other_managers(membership.state, rng), ask_layer
     worker.task_needs = lambda: resources_used_by_tasks(agent.unfinished_tasks(), description.now())
     tasks = AgentTasks(agent.find_task, agent.unfinished_tasks, executor.remove)

@@ -11,6 +11,8 @@ REFUSAL_MARKS = (NOT_ALLOWED, TOO_MANY, MAINTENANCE)
 CHECK_HEADER = "Shoal-Check"  # lets a status check past allowed addresses and rate limits
 HEALTH_PATH = "/shoal-health"  # a proxy answers it with 200, unless the request matches a route
 PROBE_AGENT = "shoal"  # the user agent of Shoal's own requests to routes
+# A header of the leader's probes, and its value. See `worker/network/marked_packets.py`.
+TRACE_HEADER, TRACE = "Shoal-Trace", "Z" * 67
 CHECK_OFF = "off"  # as the label shoal.route.check: any status is right
 WILDCARD = "*."  # a host that begins like this stands for all names with one more label
 

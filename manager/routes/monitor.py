@@ -72,6 +72,8 @@ class RouteMonitor:
         self.pages = SharedProbes[RouteStatus](self._spawn, _is_failure)  # by route
         self.proxies = SharedProbes[bool](self._spawn, bool)  # whether it hangs, by node id
         self.visits = SharedProbes[HttpsProblem | None](self._spawn, bool)  # by host name
+        # By task id, why its front has not checked it, or "". See `verdicts/front_checks.py`.
+        self.front_gaps: dict[str, str] = {}
         self._store = store
         self._clock = clock
         self._own_id = own_id

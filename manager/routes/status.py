@@ -237,6 +237,7 @@ def _serving(view: View, service_id: str) -> list[Node]:
 async def probe_route(view: View, address: str, route: RouteStatus) -> RouteStatus:
     """Return `route` with the answer of the proxy at `address`, if that gives one."""
     login = _login(view, route) + _maintenance_header(view, route) + _check_header(view, route)
+    login += f"{routes.TRACE_HEADER}: {routes.TRACE}\r\n"
     with contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError):
         async with asyncio.timeout(PROBE_S):
             try:

@@ -73,6 +73,7 @@ GATES: dict[str, Gate] = {
     "front_checks": Gate(
         "0.8.0", "checks through a front", fields={"Task": ("is_standby", "front_error")}
     ),
+    "front_connections": Gate("0.9.0", "checks through kept connections"),
     "sidecars": Gate(
         "0.8.0",
         "sidecars",

@@ -17,7 +17,7 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.probes import http_probe
-from common.protocol.timeouts import ANSWER_S
+from common.protocol.timeouts import ANSWER_S, CONNECT_S
 from common.readiness_verdict import VerdictState
 from common.reason_codes import Reason
 from common.waiting import wait_for_event
@@ -31,7 +31,9 @@ from manager.specs import defaults
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.store import Store, Tx, View
 from manager.store.watch import WatchLagged
-from manager.verdicts import front_changes, front_rounds, fronts
+from manager.verdicts import front_changes, front_proofs, front_rounds, fronts
+from manager.verdicts.front_connections import FrontConnections
+from manager.verdicts.front_proofs import Proof, Step
 from manager.verdicts.front_rounds import FailedRound
 
 # Pages are probed at this interval until the nodes have switched traffic to the new tasks.
@@ -67,14 +69,23 @@ class _Trials:
     monitor_s: float = 0  # the longest `update_config.monitor`
     holds_up_slots: bool = False  # other old tasks get no successor until these trials end
 
+    @property
+    def service_ids(self) -> set[str]:
+        return {trial.new.service_id for trial in self.by_new_task.values()}
+
 
 class FrontChecks:
     """Runs on the leader, with one check for each stack that has trials or is about to."""
 
-    def __init__(self, store: Store, monitor: RouteMonitor, tables: EndpointTables) -> None:
+    def __init__(
+        self,
+        store: Store,
+        monitor: RouteMonitor,
+        tables: EndpointTables,
+        connections: FrontConnections,
+    ) -> None:
         self._store = store
-        self._monitor = monitor
-        self._tables = tables
+        self._create_check = partial(_StackCheck, store, monitor, tables, connections)
         self._checks: dict[str, _StackCheck] = {}
 
     async def run(self) -> None:
@@ -95,8 +106,7 @@ class FrontChecks:
             if not (isinstance(task, Task) and _may_need_check(view, task)):
                 continue
             if task.stack not in self._checks:
-                check = _StackCheck(self._store, self._monitor, self._tables, task.stack)
-                self._checks[task.stack] = check
+                self._checks[task.stack] = self._create_check(task.stack)
                 group.create_task(self._check(task.stack))
             if task.is_standby:
                 self._checks[task.stack].has_news.set()
@@ -108,12 +118,18 @@ class FrontChecks:
 
 class _StackCheck:
     def __init__(
-        self, store: Store, monitor: RouteMonitor, tables: EndpointTables, stack: str
+        self,
+        store: Store,
+        monitor: RouteMonitor,
+        tables: EndpointTables,
+        connections: FrontConnections,
+        stack: str,
     ) -> None:
         self.has_news = asyncio.Event()
         self._store = store
         self._monitor = monitor
         self._tables = tables
+        self._connections = connections
         self._stack = stack
         self._rounds: list[FailedRound] = []
         self._tried: set[str] = set()  # the new tasks that these rounds are about
@@ -166,9 +182,7 @@ class _StackCheck:
         if not failed:
             await self._write(_accept, self._tried)
             return
-        await self._write(_use_old)
-        await self._wait_for_nodes(ANSWER_S)
-        failed_with_old = {page.name for page in await self._find_failures(failed, trials)}
+        failed_with_old = {page.name for page in await self._ask_old_tasks(failed, trials)}
         regressions = [page for page in failed if page.name not in failed_with_old]
         self._failed_before &= failed_with_old
         page = (regressions or failed)[0]
@@ -198,8 +212,7 @@ class _StackCheck:
 
     def _note_front_change(self, trials: _Trials) -> bool:
         """Return whether the verdict has to wait for the change of a front."""
-        on_trial = {trial.new.service_id for trial in trials.by_new_task.values()}
-        if not front_changes.is_under_way(self._store.view(), on_trial):
+        if not front_changes.is_under_way(self._store.view(), trials.service_ids):
             if self._front_due_since is not None:
                 self._rounds.clear()  # they were about the old front
             self._front_due_since, self._front_failures = None, 0
@@ -240,9 +253,20 @@ class _StackCheck:
         if not pages:
             return []
         await self._write(_use_new)
+        failed = await self._watch_switch(pages, trials) or await self._prove(pages, trials)
+        self._connections.stop_watching(pages)
+        return failed
+
+    async def _watch_switch(
+        self, pages: Sequence[RouteStatus], trials: _Trials
+    ) -> list[RouteStatus]:
+        async def prepare_nodes() -> None:
+            await self._wait_for_nodes(http_probe.WARM_UP_S)
+            await self._connections.look(pages, trials.service_ids, ANSWER_S)
+
         began = loop_time()
         async with asyncio.TaskGroup() as group:
-            switch = group.create_task(self._wait_for_nodes(http_probe.WARM_UP_S))
+            switch = group.create_task(prepare_nodes())
             await asyncio.wait([switch], timeout=_SWITCH_S)
             while not switch.done():
                 self._monitor.start_probes(self._store.view(), pages)
@@ -251,26 +275,65 @@ class _StackCheck:
                 if failed := [r.value for r in results if r.failures and r.sent_at >= began]:
                     switch.cancel()
                     return failed
-        return await self._find_failures(pages, trials)
+        return []
 
-    async def _find_failures(
+    async def _prove(self, pages: Sequence[RouteStatus], trials: _Trials) -> list[RouteStatus]:
+        """Probe until the new tasks have answered, or nothing more can make the fronts ask them."""
+        proof = Proof(trials.by_new_task.values(), trials.slots)
+        began = loop_time()
+        while True:
+            failed, is_silent = await self._probe(pages)
+            timeout_s = CONNECT_S if failed else ANSWER_S
+            seen = await self._connections.look(pages, trials.service_ids, timeout_s)
+            receivers = filter(None, (self._store.view().get(Task, id) for id in seen.task_ids))
+            is_late = is_silent or loop_time() - began >= _PROOFS_S
+            step = proof.note(list(receivers), has_failed=bool(failed), is_late=is_late)
+            if step is not Step.END and is_silent:
+                await self._write(_use_new)
+                await self._wait_for_nodes(ANSWER_S)
+            if step is Step.RECONNECT:
+                closing = self._connections.close_kept(pages, trials.service_ids, watches=True)
+                step = proof.note_closing(has_closed=await closing)
+            if step is Step.END:
+                if not (failed and proof.reached):  # the tasks are tried again, or all given up
+                    self._note_gaps(trials, proof.reached, is_seen=seen.is_complete)
+                return failed
+
+    def _note_gaps(self, trials: _Trials, reached: Collection[str], *, is_seen: bool) -> None:
+        view = self._store.view()
+        gaps = self._monitor.front_gaps
+        for id in [id for id in gaps if view.get(Task, id) is None]:
+            del gaps[id]
+        for id, trial in trials.by_new_task.items():
+            if id in reached:
+                gaps[id] = ""
+            else:
+                gaps.setdefault(id, front_proofs.describe_gap(view, trial.new, is_seen=is_seen))
+
+    async def _ask_old_tasks(
         self, pages: Sequence[RouteStatus], trials: _Trials
     ) -> list[RouteStatus]:
+        """Bring the visitors back to the old tasks, and return the pages that still fail."""
+        await self._write(_use_old)
+        await self._wait_for_nodes(ANSWER_S)
+        await self._connections.close_kept(pages, trials.service_ids, watches=False)
         deadline = loop_time() + _PROOFS_S
-        for _ in range(front_rounds.proofs_needed(trials.slots)):
-            async with asyncio.TaskGroup() as group:
-                probe = group.create_task(
-                    self._monitor.probe(self._store.view(), pages, loop_time())
-                )
-                _, is_silent = await asyncio.wait([probe], timeout=_SILENCE_S)
-                if is_silent:  # the request keeps its connection, so a slow page can still pass
-                    await self._write(_use_old)
-            # An unreachable front or proxy shows neither that a task is broken, nor that it works.
-            answers = (page for page in probe.result() if page.answer or self._rounds)
-            failed = [page for page in answers if not page.is_working]
+        for _ in range(front_proofs.proofs_needed(trials.slots)):
+            failed, is_silent = await self._probe(pages)
             if failed or is_silent or loop_time() >= deadline:
                 return failed
         return []
+
+    async def _probe(self, pages: Sequence[RouteStatus]) -> tuple[list[RouteStatus], bool]:
+        """Return the pages that fail, and whether a silence has sent visitors to the old tasks."""
+        async with asyncio.TaskGroup() as group:
+            probe = group.create_task(self._monitor.probe(self._store.view(), pages, loop_time()))
+            _, is_silent = await asyncio.wait([probe], timeout=_SILENCE_S)
+            if is_silent:  # the request keeps its connection, so a slow page can still pass
+                await self._write(_use_old)
+        # An unreachable front or proxy shows neither that a task is broken, nor that it works.
+        answers = (page for page in probe.result() if page.answer or self._rounds)
+        return [page for page in answers if not page.is_working], bool(is_silent)
 
     async def _wait_for_nodes(self, timeout_s: float) -> None:
         """Wait until the nodes of the fronts know which tasks are on standby."""
@@ -362,7 +425,7 @@ def _awaits_its_turn(view: View, service: Service, slot: Slot) -> bool:
 
 def _other_services(view: View, trials: _Trials) -> list[Service]:
     """Return the services that the pages need, apart from those on trial."""
-    on_trial = {trial.new.service_id for trial in trials.by_new_task.values()}
+    on_trial = trials.service_ids
     return [
         service
         for front in trials.fronts.values()

@@ -18,9 +18,6 @@ _ROUNDS_MIN = 3
 _UNDECIDED_S = 180.0
 _PAUSE_MIN_S = 1.0
 _PAUSE_MAX_S = 10.0
-# With this many probes for each task, less than 2% of the rounds miss the new task entirely.
-_PROOFS_PER_TASK = 4
-_PROOFS_MAX = 64
 
 
 class FailedRound(NamedTuple):
@@ -57,11 +54,6 @@ def pause_s(rounds: Sequence[FailedRound]) -> float:
         return _PAUSE_MIN_S
     lasted_s = rounds[-1].at - _streak(rounds)[-1].at
     return min(max(lasted_s / 2, _PAUSE_MIN_S), _PAUSE_MAX_S)
-
-
-def proofs_needed(slots: int) -> int:
-    """Return how many good answers it takes, since a virtual IP chooses a task at random."""
-    return 1 if slots == 1 else min(slots * _PROOFS_PER_TASK, _PROOFS_MAX)
 
 
 def _streak(rounds: Sequence[FailedRound]) -> list[FailedRound]:

@@ -239,7 +239,8 @@ class Agent:
     def add_handler(self, kind: type[M], handler: Callable[[M], Awaitable[FromAgent]]) -> None:
         """Let `handler` answer the leader's messages of `kind`, which the agent does not read.
 
-        While it works on one message, further ones of that kind are dropped.
+        While it works on one message, further ones of that kind are dropped, unless they have a
+        `request_id`: the leader waits for the answer to each of those.
         """
         self._handlers[kind] = handler
 

@@ -13,7 +13,7 @@ import socket
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
@@ -81,6 +81,18 @@ class NetnsThread:
                 raise
         finally:
             netns_syscalls.setns_net(self._home)
+
+
+def socket_beside(
+    pid: int, family: int = socket.AF_INET, kind: int = socket.SOCK_STREAM, protocol: int = 0
+) -> socket.socket:
+    """Return a non-blocking socket in the namespace of process `pid`. Blocks, or raises OSError."""
+    with (
+        open(f"/proc/{pid}/ns/net", "rb") as namespace,
+        closing(NetnsThread()) as helper,
+        helper.enter(namespace.fileno()),
+    ):
+        return socket.socket(family, kind | socket.SOCK_NONBLOCK, protocol)
 
 
 def persist(descriptor: int, path: Path) -> None:

@@ -6,7 +6,6 @@ The requests leave from the proxy's network namespace, because tasks accept no o
 import asyncio
 import contextlib
 import random
-import socket
 import ssl
 import uuid
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
@@ -21,7 +20,7 @@ from common.probes.http_probe import ProbeResponse
 from common.protocol.route_settings import GRPC_PROTOCOLS, HTTP, TLS_PROTOCOLS
 from common.protocol.route_table import RouteEntry, server_name, split_server_name
 from common.wire import transport_compat
-from worker.network.netns import NetnsThread
+from worker.network.netns import socket_beside
 from worker.proxy.haproxy_config import CONNECT_S
 from worker.proxy.haproxy_state import server_address
 
@@ -109,7 +108,9 @@ async def probe_task(
 
     async def connect() -> http_probe.Connection:
         with contextlib.ExitStack() as on_error:
-            own = await run_in_thread_shielded(lambda: on_error.enter_context(_socket(proxy_pid)))
+            own = await run_in_thread_shielded(
+                lambda: on_error.enter_context(socket_beside(proxy_pid))
+            )
             async with asyncio.timeout(CONNECT_S):
                 await asyncio.get_running_loop().sock_connect(own, (address, port))
             on_error.pop_all()
@@ -163,12 +164,3 @@ async def _start_tls(writer: asyncio.StreamWriter, host: str) -> None:
         async with asyncio.timeout(CONNECT_S):
             await writer.start_tls(context, server_hostname=host)
         on_error.pop_all()
-
-
-def _socket(pid: int) -> socket.socket:
-    with (
-        open(f"/proc/{pid}/ns/net", "rb") as namespace,
-        contextlib.closing(NetnsThread()) as helper,
-        helper.enter(namespace.fileno()),
-    ):
-        return socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)

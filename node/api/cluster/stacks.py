@@ -248,6 +248,7 @@ class StackRoutes:
     async def _with_warnings(self, found: "DeploymentInfo") -> object:
         # Imported on first use, because only managers need it.
         from manager.diagnosis.redis_advice import announce_warnings
+        from manager.verdicts.front_proofs import gap_warnings
 
         deployments = leading_manager(self._daemon).api.deployments
         # Some images are only known once their tasks have containers.
@@ -262,6 +263,8 @@ class StackRoutes:
             services = [one for name in names for one in view.find(Service, name=name)]
             warnings += await self._path_warnings(services, changed)
             warnings += announce_warnings(view, services, changed)
+            if monitor := leading_manager(self._daemon).route_monitor:
+                warnings += gap_warnings(view, changed, monitor.front_gaps)
         return to_builtins(found) | {"Warnings": warnings}
 
     async def _path_warnings(self, services: Sequence[Service], changed: list[str]) -> list[str]:

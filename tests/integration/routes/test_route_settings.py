@@ -369,7 +369,7 @@ def test_requests_and_checks_speak_the_protocol_of_the_task(
     monkeypatch.setattr(proxy_network, "PORTS", proxy.ports)
     assert leaders_check(web).status == 200
     kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
-    monkeypatch.setattr(http_status_check, "_socket", lambda _: socket.socket(type=kind))
+    monkeypatch.setattr(http_status_check, "socket_beside", lambda _: socket.socket(type=kind))
     [route] = proxy.routes_of("web")
     check = http_status_check.probe_task(0, route, route.servers[0], secure=False)
     assert asyncio.run(check).status == 200
@@ -386,7 +386,7 @@ def test_a_grpc_port_works_beside_an_http_port(
     monkeypatch.setattr(proxy_network, "PORTS", proxy.ports)
     assert [leaders_check(web, number=number).status for number in (0, 1)] == [200, 200]
     kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
-    monkeypatch.setattr(http_status_check, "_socket", lambda _: socket.socket(type=kind))
+    monkeypatch.setattr(http_status_check, "socket_beside", lambda _: socket.socket(type=kind))
     for route in proxy.routes_of("web"):
         check = http_status_check.probe_task(0, route, route.servers[0], secure=False)
         assert asyncio.run(check).status == 200

@@ -7,15 +7,19 @@ import json
 
 import pytest
 
+from manager.verdicts import front_connections
 from tests.sim.cluster.steps import JOB, change_program, deploy, output_of
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import only_process, tasks_of
 from tests.support.cluster.registry import Program
 from tests.support.cluster.shim import Process
 from tests.support.cluster.visitors import serving
+from worker.probes import kept_connections
 
 HOST = "shop.example.com"
 BROKEN = Program(http_status=500)
+NGINX = Program(upstream="app")
+CADDY = Program(upstream="app", keeps_connection=True)
 STEP_S = 0.1
 
 
@@ -34,9 +38,9 @@ async def release(
 
 
 @contextlib.asynccontextmanager
-async def shop(second, *, replicas=1, **machines):
+async def shop(second, *, replicas=1, front=NGINX, **machines):
     async with simulated_cluster(**machines) as cluster:
-        cluster.registry.push("nginx:1", Program(upstream="app"))
+        cluster.registry.push("nginx:1", front)
         cluster.registry.push("app:2", second)
         await release(cluster, 1, replicas=replicas)
         yield cluster
@@ -234,33 +238,61 @@ async def test_the_old_task_makes_way_for_one_that_waits_for_its_file_lock(monke
         change_program(only_process(cluster, "shop_app"), boot_s=0)
 
 
+@pytest.mark.parametrize("replicas", [1, 3])
+@pytest.mark.parametrize(("status", "kept"), [(200, "app:2"), (500, "app:1")])
+async def test_a_front_that_keeps_its_connection_hides_no_release(replicas, status, kept):
+    async with shop(Program(http_status=status), replicas=replicas, front=CADDY) as cluster:
+        work = release(cluster, 2, code=int(status == 500), replicas=replicas)
+        output, outages = await visit_during(cluster, work)
+        assert "not checked" not in output
+        assert sum(outages) < (5 if status == 500 else STEP_S)
+        await cluster.settle()
+        assert images(cluster) == [kept] * replicas
+
+
+async def test_an_error_over_a_kept_connection_does_not_hold_up_the_new_task():
+    def migrate(_):
+        asyncio.get_running_loop().call_later(0.9, set_status, cluster, 500, "app:1")
+
+    async with shop(Program(boot_s=1, on_start=migrate), front=CADDY) as cluster:
+        output, outages = await visit_during(cluster, release(cluster, 2))
+        assert "keeps the old task" not in output
+        assert sum(outages) < 1
+
+
+def gaps(output):
+    return [line for line in output.splitlines() if "shop_app was not checked" in line]
+
+
+@pytest.mark.parametrize("front", [Program(), CADDY], ids=["own page", "stubborn"])
+async def test_a_check_that_misses_the_new_task_says_so(monkeypatch, front):
+    async with shop(Program(), front=front) as cluster:
+        monkeypatch.setattr(kept_connections, "close_kept", lambda *_: asyncio.sleep(0, False))
+        [line] = gaps(await release(cluster, 2))
+        assert "no request through shop_nginx was seen to reach a new task" in line
+        assert images(cluster) == ["app:2"]
+        assert not gaps(await release(cluster, 2, nginx=2))
+
+
+async def test_a_node_of_the_last_release_still_checks_but_cannot_tell_what(monkeypatch):
+    async with shop(BROKEN) as cluster:
+        monkeypatch.setattr(front_connections, "node_supports", lambda *_: False)
+        assert not gaps(await release(cluster, 2, code=1))
+        [line] = gaps(await release(cluster, 3))
+        assert "a node of shop_nginx could not tell" in line
+
+
+SEED = {"image": "seed:1", "depends_on": ["app"], "deploy": {"mode": "replicated-job"}}
+
+
 @pytest.mark.parametrize(
-    ("front", "more", "reason"),
-    [
-        ({}, {}, ""),
-        ({"volumes": ["./plain.conf:/etc/nginx/nginx.conf:ro"]}, {}, ""),
-        ({"volumes": ["./pool.conf:/etc/nginx/nginx.conf:ro"]}, {}, "its open connections"),
-        ({"image": "caddy:2"}, {}, "its open connections"),
-        (
-            {},
-            {
-                "seed": {
-                    "image": "seed:1",
-                    "depends_on": ["app"],
-                    "deploy": {"mode": "replicated-job"},
-                }
-            },
-            "shop_seed runs only after it",
-        ),
-    ],
+    ("more", "reason"), [({}, ""), ({"seed": SEED}, "shop_seed runs only after it")]
 )
-async def test_a_release_that_cannot_be_checked_says_so(front, more, reason):
+async def test_a_release_that_cannot_be_checked_says_so(more, reason):
     async with simulated_cluster() as cluster:
         cluster.registry.push("seed:1", JOB)
-        cluster.write({"pool.conf": "upstream app { server app; keepalive 8; }"})
-        cluster.write({"plain.conf": "keepalive_timeout 65;\n# keepalive 8;"})
         route = {"labels": {"shoal.route": f"{HOST}:80"}}
-        nginx = {"image": "nginx:1", "depends_on": ["app"], "deploy": route} | front
+        nginx = {"image": "nginx:1", "depends_on": ["app"], "deploy": route}
         app = {"image": "app:$TAG", "deploy": {"update_config": {"order": "start-first"}}}
         services = {"app": app, "nginx": nginx} | more
         assert "not checked" not in await deploy(cluster, "shop", services, env={"TAG": "1"})

@@ -104,7 +104,8 @@ class Proxies:
         patch.setattr("worker.proxy.haproxy_container.haproxy_fingerprint", lambda: (1,))
         patch.setattr("worker.proxy.reachability_checker.Pinger", partial(_Pinger, self))
         patch.setattr(
-            "worker.proxy.http_status_check._socket", lambda _: contextlib.nullcontext(_Socket())
+            "worker.proxy.http_status_check.socket_beside",
+            lambda _: contextlib.nullcontext(_Socket()),
         )
 
     def _connect(self, control: HAProxyControl) -> HAProxy:

@@ -28,6 +28,7 @@ class Program:
     is_healthy: bool = True
     http_status: int = 200
     upstream: str = ""  # the service of its stack to which it passes requests, if any
+    keeps_connection: bool = False  # it passes all requests to the task that got the first
     cpus: float = 0.0
     memory: int = 10 << 20
     start_error: str = ""  # why it cannot be executed

@@ -53,6 +53,9 @@ class Process:
         self.is_stopping = False
         self.has_seen_owner_stop = False
         self.exit_code: int | None = None
+        self.kept: Process | None = None  # the task to which a front has a connection
+        self._turns = itertools.count()
+        self.receivers: set[Process] = set()  # the tasks to which it has passed requests
         self._loop = asyncio.get_running_loop()
         self.started_s = self._loop.time()
         self.ended_s: float | None = None
@@ -87,19 +90,28 @@ class Process:
         """Its answer to a request. A front gives the worst one of the tasks that it reaches."""
         if not self.program.upstream:
             return self.program.http_status
+        asked = self._upstreams()
+        if self.kept and self.kept.is_up:
+            asked = [self.kept]
+        elif self.program.keeps_connection and asked:
+            self.kept = asked[next(self._turns) % len(asked)]
+            asked = [self.kept]
+        self.receivers.update(asked)
+        return max((process.program.http_status for process in asked), default=502)
+
+    def _upstreams(self) -> list["Process"]:
         cluster = self.machine.cluster
         stack = self.service.partition("_")[0]
         table = self.machine.networks.table.items()
         active = {
             item.task_id for item in table if isinstance(item, OverlayEndpoint) and item.active
         }
-        statuses = [
-            process.program.http_status
+        return [
+            process
             for process in cluster.running(f"{stack}_{self.program.upstream}")
             if process.is_up and process.task_id in active
             if cluster.network.reaches(self.machine.address, process.machine.address)
         ]
-        return max(statuses, default=502)
 
     @property
     def cpu_s(self) -> float:

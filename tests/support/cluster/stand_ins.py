@@ -276,6 +276,8 @@ def _replace_containers(patch: Patch) -> None:
     patch.setattr(proc_net_sockets, "read_table_lines", _socket_lines)
     patch.setattr(socket_diag, "_read", _listening_sockets)
     patch.setattr(PortChecker.__init__, "__defaults__", (_try_port,))
+    patch.setattr("worker.probes.front_watcher.MarkedPackets", _MarkedPackets)
+    patch.setattr("worker.probes.kept_connections.close_kept", _close_kept)
 
 
 def _socket_lines(directory: Path, names: Iterable[str]) -> list[str]:
@@ -299,6 +301,26 @@ async def _try_port(host: str, port: int) -> None:
         if process.sandbox and process.sandbox.node_address == host and port in process.open_ports:
             return
     raise os_error(errno.ECONNREFUSED)
+
+
+class _MarkedPackets:
+    def __init__(self, pid: int, _: bytes) -> None:
+        self._front = current_machine().shim.find(pid)
+        self._front.receivers.clear()
+
+    def take_receivers(self) -> set[str]:
+        sandboxes = [process.sandbox for process in self._front.receivers if process.sandbox]
+        self._front.receivers.clear()
+        return {one.address.partition("/")[0] for each in sandboxes for one in each.attachments}
+
+    def close(self) -> None:
+        """Do nothing: it has no socket."""
+
+
+async def _close_kept(pid: int, *_: object) -> bool:
+    front = current_machine().shim.find(pid)
+    kept, front.kept = front.kept, None
+    return kept is not None
 
 
 def _replace_measurements(patch: Patch) -> None:

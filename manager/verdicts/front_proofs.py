@@ -1,0 +1,99 @@
+"""Decides when the probes through a front have shown something about the new tasks. Does no I/O.
+
+An answer says nothing about a new task unless that task has got the request.
+"""
+
+import enum
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+from common.model.extension_labels import ROUTE_CHECK
+from common.model.service import Service
+from common.model.task import Task
+from manager.orchestrator.front_trials import Trial
+from manager.orchestrator.reconcile_state import should_run
+from manager.store.view import View
+from manager.verdicts import fronts
+
+# With this many probes for each task, less than 2% of the rounds miss the new task entirely.
+_PROOFS_PER_TASK = 4
+_PROOFS_MAX = 64
+# So many are added while other tasks answer in place of a new one. A slow page gets no more.
+_SPARE_PROBES = 4
+
+
+class Step(enum.Enum):
+    END = enum.auto()
+    PROBE = enum.auto()
+    RECONNECT = enum.auto()  # let the fronts close their kept connections, and then probe
+
+
+class Proof:
+    """The probes of one round, while the old tasks of `trials` are on standby."""
+
+    def __init__(self, trials: Collection[Trial], slots: int) -> None:
+        self.reached: set[str] = set()  # ids of new tasks
+        self._old_ids = {trial.old.id for trial in trials}
+        self._new = {trial.new.id: trial.new for trial in trials}
+        self._needed = proofs_needed(slots)
+        self._probes = 0
+        self._is_diverted = False  # the last probe went to a task on standby
+        self._can_reconnect = True
+
+    def note(self, receivers: Collection[Task], *, has_failed: bool, is_late: bool) -> Step:
+        """Count a probe of all pages, and return what comes next."""
+        self._probes += 1
+        ids = {task.id for task in receivers}
+        new_ids = ids & self._new.keys()
+        self._is_diverted = not self._old_ids.isdisjoint(ids)
+        if has_failed and (new_ids or not self._is_diverted):
+            self.reached |= new_ids
+            return Step.END
+        if not self._is_diverted:
+            self.reached |= new_ids
+        limit = _SPARE_PROBES + (0 if is_late else 2 * self._needed)
+        if self._probes <= limit and (self._is_diverted or self._misses_new_task(receivers)):
+            return Step.RECONNECT if self._can_reconnect or self._is_diverted else Step.PROBE
+        return Step.END if is_late or self._probes >= self._needed else Step.PROBE
+
+    def note_closing(self, *, has_closed: bool) -> Step:
+        self._can_reconnect = has_closed
+        return Step.END if self._is_diverted and not has_closed else Step.PROBE
+
+    def _misses_new_task(self, receivers: Iterable[Task]) -> bool:
+        """Whether another replica has answered, and the new one has yet to."""
+        asked = {task.service_id for task in receivers}
+        unreached = (task for id, task in self._new.items() if id not in self.reached)
+        return any(task.service_id in asked for task in unreached)
+
+
+def proofs_needed(slots: int) -> int:
+    """Return how many good answers it takes, since a virtual IP chooses a task at random."""
+    return 1 if slots == 1 else min(slots * _PROOFS_PER_TASK, _PROOFS_MAX)
+
+
+def describe_gap(view: View, task: Task, *, is_seen: bool) -> str:
+    """Say why nothing shows that `task` has answered a probe."""
+    service = view.get(Service, task.service_id)
+    routed = fronts.routed_dependents(view, service) if service else []
+    names = ", ".join(sorted(front.spec.name for front in routed))
+    if not is_seen:
+        return f"a node of {names} could not tell which task got the request"
+    return (
+        f"no request through {names} was seen to reach a new task; the label {ROUTE_CHECK} "
+        "chooses the page"
+    )
+
+
+def gap_warnings(view: View, names: Iterable[str], gaps: Mapping[str, str]) -> Iterator[str]:
+    """Name the services whose trials have all ended with a gap. See `RouteMonitor.front_gaps`."""
+    for service in (each for name in names for each in view.find(Service, name=name)):
+        reasons = [
+            gaps[task.id]
+            for task in view.find(Task, service_id=service.id)
+            if task.id in gaps and should_run(task) and task.spec_version == service.spec_version
+        ]
+        if reasons and all(reasons):
+            yield (
+                f"the release of {service.spec.name} was not checked before its old tasks "
+                f"stopped, because {reasons[0]}"
+            )
