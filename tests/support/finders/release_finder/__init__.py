@@ -8,6 +8,7 @@ stack.py      the image and the compose files
 app.sh        the program of the tasks: a web server, or a worker
 page.sh       the pages of the web server
 page.php      the same for PHP-FPM
+connection.sh the web server for fronts that reuse their connections
 job_queue.py  the workers' queue, to which all tasks also say when they start and break
 visitors.py   load a page with its files, or wait for a job to be done
 commands.py   runs the real commands, without the cost of their imports

@@ -40,12 +40,14 @@ serve() {
     case $BEHAVIOUR in
     wrong-port) address=8001 ;;
     loopback) address=127.0.0.1:8000 ;;
-    other-port) address=8002 ;;
+    other-port | new-port) address=8002 ;;
     no-port) work ;;
     *) address=8000 ;;
     esac
     [ "$KIND" = internal ] && { work & }
     [ "$KIND" = php ] && ADDRESS=$address exec php-fpm -n -F -R -y /etc/php-fpm.conf
+    # Each -l lets one more connection wait.
+    [ "$KEEPS_CONNECTIONS" ] && exec nc -llllllllllllllll -p $address -e /bin/connection
     httpd -f -p $address -h /www
 }
 

@@ -6,7 +6,8 @@ from dataclasses import dataclass
 ROUTED, PUBLISHED, WORKER, NGINX = KINDS = "routed", "published", "worker", "nginx"
 INTERNAL = "internal"  # a worker that also listens at a port, which Shoal is not told about
 PHP = "php"  # nginx before PHP-FPM; only drawn with `start-first`
-FRONTS = (NGINX, PHP)
+CADDY = "caddy"  # the same holds for it; it always reuses its connections
+FRONTS = (NGINX, PHP, CADDY)
 _WEB = (ROUTED, PUBLISHED, NGINX)
 _WITH_ROUTE = (ROUTED, NGINX)
 
@@ -21,15 +22,17 @@ DELAYS = tuple(_DELAY_WEIGHTS)
 _WAITING_SHARE = 0.15  # of all cases
 _WAITING_CHANGES = ("crash", "crash", "one-crash", "styles", "styles", "other-port", "no-port")
 
-# An app that starts first behind nginx. A change that is named twice is drawn twice as often.
-_FRONT_SHARE = 0.3
+# An app that starts first behind a front. A change that is named twice is drawn twice as often.
+_FRONT_SHARE = 0.4
 _FRONT_CHANGES = (
     *("500", "500", "404", "crash", "hang", "wrong-port", "still-500"),
     *("styles", "styles", "one-crash", "warm-up", "slow-first-page", "repair", "wanted-404"),
-    *("database-fault", "database-outage"),
+    *("database-fault", "database-outage", "new-port"),
 )
 
-_OPTIONS = ("replicas", "volume", "rollback", "start-first")
+# With `new-front`, the front's spec changes, too. With `restart`, it restarts with the app.
+_FRONT_OPTIONS = ("keepalive", "new-front", "restart")
+_OPTIONS = ("replicas", "volume", "rollback", "start-first", *_FRONT_OPTIONS)
 
 
 @dataclass(frozen=True)
@@ -85,6 +88,7 @@ HEALTHY = {
     # The pages of both releases fail: for a while, or from the new task's start to the verdict.
     "database-fault": Change(()),
     "database-outage": Change((), (SLEEP,)),
+    "new-port": Change((), (AT_ONCE, SHORT_SLEEP)),  # app and front move together
 }
 CHANGES = BROKEN | HEALTHY
 
@@ -100,6 +104,9 @@ class Case:
     volume: bool = False
     rollback: bool = False
     start_first: bool = False
+    keepalive: bool = False
+    new_front: bool = False
+    restart: bool = False
 
     def __str__(self) -> str:
         options = [option for option in _OPTIONS if getattr(self, _field(option))]
@@ -118,6 +125,10 @@ class Case:
     def works_first(self) -> bool:
         """Whether the new tasks work during their delay."""
         return CHANGES[self.change].is_late and self.delay not in (AT_ONCE, CPU_BOOT, WAITING_BOOT)
+
+    @property
+    def reuses_connections(self) -> bool:
+        return self.keepalive or self.kind == CADDY
 
     @property
     def takes_jobs(self) -> bool:
@@ -169,6 +180,9 @@ def draw(seed: int) -> Case:
         delays = CHANGES[name].delays
         [delay] = chance.choices(delays, [_DELAY_WEIGHTS[delay] for delay in delays])
         options["start_first"] = True
+        options["keepalive"] = kind != CADDY and chance.random() < 0.6
+        options["new_front"] = chance.random() < 0.35
+        options["restart"] = chance.random() < 0.2
     return Case(kind, name, delay, **options)
 
 
@@ -199,6 +213,8 @@ def parse(text: str) -> Case:
                 f"{text!r}: start-first needs one of {FRONTS}, of {sorted(set(_FRONT_CHANGES))} "
                 f"and of {change.delays}"
             )
+    elif not set(options).isdisjoint(_FRONT_OPTIONS):
+        raise ValueError(f"{text!r}: each of {_FRONT_OPTIONS} needs start-first")
     elif not is_waiting and (kind not in change.kinds or delay not in change.delays):
         raise ValueError(
             f"{text!r}: {name} needs one of {change.kinds} and of {change.delays}, or "

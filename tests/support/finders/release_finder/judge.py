@@ -72,6 +72,11 @@ def judge_visits(case: Case, command: Command, visits: list[Visit]) -> Iterator[
         yield f"{len(failed)} of {len(visits)} visits failed, the first with: {failed[0]}"
     if _keeps_old_task(case) and (outage_s := _longest_outage_s(case, visits)) > _RETURN_S:
         yield f"all pages failed for {outage_s:.1f} s, although the old task works"
+    # A page's files may be gone with its release. Only a kept connection is tried again if the old
+    # task stops during a request.
+    lost = [visit for visit in visits if visit.status != case.intended_status(visit.release)]
+    if lost and case.change == "styles" and case.reuses_connections:
+        yield f"{len(lost)} of {len(visits)} pages failed, the first with: {lost[0]}"
     # A worker may still sleep, and a task may still have its one crash before it.
     if case.is_broken or case.kind == WORKER or case.works_first or command.exit_code != 0:
         return
@@ -84,6 +89,8 @@ def judge_visits(case: Case, command: Command, visits: list[Visit]) -> Iterator[
 def _keeps_old_task(case: Case) -> bool:
     """Return whether the front has a working task to return to, if the new one fails."""
     fails_anyway = case.was_broken or case.change.startswith("database-")
+    if case.change == "new-port":
+        return False  # the new front cannot reach it
     return case.start_first and not (fails_anyway or case.works_first)
 
 
@@ -167,6 +174,8 @@ def judge_output(case: Case, command: Command, outcome: Outcome) -> Iterator[str
     is_wrong_address = case.change == "loopback" and case.kind != NGINX  # nginx hides the address
     if is_wrong_address and "127.0.0.1:8000" not in command.output:
         yield "the failure does not say where the program listens"
+    if _keeps_old_task(case) and "not checked" in command.output:
+        yield "the command says that the release is not checked"
     is_compared = case.change in ("400", "403", "404") and command.exit_code == 1
     if is_compared and "--no-compare" not in command.output:
         yield "the failure does not name the flag for a wanted change"

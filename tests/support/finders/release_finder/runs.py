@@ -12,7 +12,7 @@ from lab.api import patience, wait_until
 from lab.cluster import Cluster
 from lab.namespaces import LabError
 from tests.support.finders.release_finder import job_queue, judge, visitors
-from tests.support.finders.release_finder.case import PHP, Case
+from tests.support.finders.release_finder.case import Case
 from tests.support.finders.release_finder.commands import Shoal, command_line
 from tests.support.finders.release_finder.facts import Command, Outcome, Visit
 from tests.support.finders.release_finder.job_queue import JobQueue
@@ -178,7 +178,7 @@ def running(
         cluster.prepare(2, 1)
         cluster.each(lambda machine: machine.start_daemon(code=code))
     cluster.up(2, 1)
-    prepare_lab(cluster, with_php=any(case.kind == PHP for case in cases))
+    prepare_lab(cluster, {case.kind for case in cases})
     address = str(cluster.switch.address.ip)
     environment = cluster.machines[0].shell_environment() | {"LOGIN": LOGIN}
     threads = ThreadPoolExecutor(at_a_time, initializer=enter_switch, initargs=(cluster,))

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ from lab.namespaces import LabError
 from tests.support.finders.release_finder import job_queue
 from tests.support.finders.release_finder.case import (
     AT_ONCE,
+    CADDY,
     CHANGES,
     FRONTS,
     PHP,
@@ -26,12 +28,16 @@ LOGIN = "ann:a-long-password"  # the commands have it in the variable LOGIN
 _IMAGE = "release-finder:1"
 _PORT = 8000
 _NETWORK = "sites"  # one for all stacks: nodes make and remove networks one at a time
-_NGINX_SITE = "server { listen 8000; access_log off; location / { proxy_pass http://%s:8000; } }"
-_PHP_SITE = (
-    "server { listen 8000; access_log off; location / { fastcgi_pass %s:8000; "
-    "fastcgi_param SCRIPT_FILENAME /www/page.php; fastcgi_param REQUEST_URI $$request_uri; "
-    "fastcgi_param REQUEST_METHOD $$request_method; } }"
+_NGINX_SITE = (
+    "upstream app { server %s; %s } server { listen 8000; access_log off; location / { %s } }"
 )
+_TO_HTTP = "proxy_pass http://app;"
+_TO_PHP = (
+    "fastcgi_pass app; fastcgi_param SCRIPT_FILENAME /www/page.php; "
+    "fastcgi_param REQUEST_URI $$request_uri; fastcgi_param REQUEST_METHOD $$request_method;"
+)
+_KEEP = 'proxy_http_version 1.1; proxy_set_header Connection ""; fastcgi_keep_conn on;'
+_CADDY_IMAGE = "release-finder-caddy:1"
 _PHP_IMAGE = "release-finder-php:1"
 _PHP_SETTINGS = b"""[global]
 error_log = /proc/self/fd/2
@@ -42,7 +48,7 @@ clear_env = no
 pm = ondemand
 pm.max_children = 50
 """
-_NGINX_START = "echo '%s' >/etc/nginx/conf.d/site.conf; exec nginx -g 'daemon off;'"
+_NGINX_START = "echo '%s' >/etc/nginx/conf.d/site.conf; exec nginx -g 'daemon off; %s'"
 _BEHAVIOURS = {
     "same-403": "403",
     "same-404": "404",
@@ -52,10 +58,15 @@ _BEHAVIOURS = {
 }
 
 
-def prepare_lab(cluster: Cluster, *, with_php: bool) -> None:
+def prepare_lab(cluster: Cluster, kinds: Collection[str]) -> None:
     """Create the network, and load the images that the stacks need."""
     cluster.machines[0].api.post("/networks/create", {"Name": _NETWORK, "Driver": "overlay"})
-    programs = {"bin/app": "app.sh", "www/cgi-bin/index.cgi": "page.sh", "www/page.php": "page.php"}
+    programs = {
+        "bin/app": "app.sh",
+        "www/cgi-bin/index.cgi": "page.sh",
+        "www/page.php": "page.php",
+        "bin/connection": "connection.sh",
+    }
     files = {
         path: images.File(Path(__file__).with_name(source).read_bytes(), 0o755)
         for path, source in programs.items()
@@ -63,8 +74,17 @@ def prepare_lab(cluster: Cluster, *, with_php: bool) -> None:
     layers = [images.base_layer(), images.layer(files, ("www/assets",))]
     app = images.archive(cluster.directory / "app.tar", _IMAGE, layers, {"Cmd": ["/bin/app"]})
     cluster.load(app, stand_ins.cached(stand_ins.nginx(), stand_ins.cache_directory()))
-    if with_php:
+    if PHP in kinds:
         cluster.load(stand_ins.cached(_php_recipe(files), stand_ins.cache_directory()))
+    if CADDY in kinds:
+        cluster.load(stand_ins.cached(_caddy_recipe(), stand_ins.cache_directory()))
+
+
+def _caddy_recipe() -> stand_ins.Recipe:
+    program = Path("/usr/bin/caddy")
+    if not program.exists():
+        raise LabError("these cases need Caddy: apt-get install caddy")
+    return stand_ins.Recipe(name=_CADDY_IMAGE, programs=[program], written={}, config={})
 
 
 def _php_recipe(files: dict[str, images.File]) -> stand_ins.Recipe:
@@ -121,16 +141,30 @@ class Stack:
         if case.start_first:
             app["deploy"]["update_config"] = {"order": "start-first"}
         if case.kind in FRONTS:
-            site = (_PHP_SITE if case.kind == PHP else _NGINX_SITE) % f"{self.name}_app"
-            file["services"]["web"] = {
-                "image": stand_ins.nginx().name,
-                "command": ["sh", "-c", _NGINX_START % site],
-                "depends_on": ["app"],
-                "deploy": {"labels": self._route_labels(release)},
-            }
+            file["services"]["web"] = self._front(release)
         if case.change == "password" and release == 2:
             file["secrets"] = {"login": {"environment": "LOGIN"}}
         return json.dumps(file)
+
+    def _front(self, release: int) -> dict[str, Any]:
+        case = self.case
+        port = _PORT + 2 if case.change == "new-port" and release == 2 else _PORT
+        app = f"{self.name}_app:{port}"
+        front: dict[str, Any] = {
+            "depends_on": {"app": {"condition": "service_started", "restart": case.restart}},
+            "environment": {"STYLES": str(release if case.new_front else 1)},
+            "deploy": {"labels": self._route_labels(release)},
+        }
+        if case.kind == CADDY:
+            command = ["caddy", "reverse-proxy", "--from", f"http://:{_PORT}", "--to", app]
+            return front | {"image": _CADDY_IMAGE, "command": command}
+        location = _TO_PHP if case.kind == PHP else _TO_HTTP
+        if case.keepalive:  # each worker keeps connections of its own
+            site = _NGINX_SITE % (app, "keepalive 8;", location + _KEEP)
+            start = _NGINX_START % (site, "worker_processes 2;")
+        else:
+            start = _NGINX_START % (_NGINX_SITE % (app, "", location), "")
+        return front | {"image": stand_ins.nginx().name, "command": ["sh", "-c", start]}
 
     def _app(self, release: int) -> dict[str, Any]:
         if self.case.change == "wrong-route":
@@ -165,6 +199,7 @@ class Stack:
             "BEHAVIOUR": behaviour,
             "DELAY": delay,
             "WORKS_FIRST": "yes" if works_first else "",
+            "KEEPS_CONNECTIONS": "yes" if case.reuses_connections else "",
             "DATABASE": case.change if case.change.startswith("database-") else "",
             "QUEUE": self.queue_address,
             "QUEUE_PORT": str(job_queue.PORT),
