@@ -111,6 +111,7 @@ FINDERS := sim cluster-finder volume-finder project-finder route-finder release-
 # `lab-tests` runs whole files, because a long case may need what an earlier test has set up.
 .PHONY: release-check
 release-check: packages setup ## all that a release needs and that has not yet passed on this code: CI, long lab cases, finders, upgrades, CPU time, virtual machines (root; hours)
+	@./tests/support/install/packages.sh php
 	@$(BIN)/python -m tests.support.release_check check kernel-tests lab-tests $(FINDERS) upgrade-test bench-regression vms
 
 ##@ Parts of CI

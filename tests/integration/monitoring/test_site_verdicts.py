@@ -56,13 +56,18 @@ CASES = [
     # Checked through the front
     "nginx 500 at-once start-first",
     "nginx database-fault at-once replicas rollback start-first",
+    "nginx styles at-once start-first keepalive",
+    "nginx new-port at-once start-first keepalive",
+    "php 500 at-once start-first keepalive new-front",
+    "caddy 500 at-once replicas start-first restart",
 ]
-# One that is broken, one that breaks later, and two healthy ones. None waits for a long limit.
+# One that is broken, one that breaks later, and three healthy ones. None waits for a long limit.
 CASES_OF_CI = [
     "routed daemonize at-once rollback",
     "routed 500 trigger",
     "routed login at-once",
     "nginx same-404 at-once",
+    "nginx styles at-once start-first keepalive",
 ]
 
 
