@@ -14,7 +14,9 @@ from manager.store.view import View
 
 async def query_data_paths(view: View, repository: RemoteRepository) -> dict[str, tuple[str, ...]]:
     """Return the paths with data, by the id of their service."""
-    found: dict[str, set[str]] = {}
+    # A stopped service has no task to ask, but its containers keep their files.
+    stopped = (service.id for service in view.all(Service) if service.stopped_at is not None)
+    found = {id: set(known) for id in stopped if (known := _stored(view, id))}
     for node in view.find(Node):
         tasks = view.find(Task, node_id=node.id)
         services = {t.id: t.service_id for t in tasks if t.status.state is TaskState.RUNNING}

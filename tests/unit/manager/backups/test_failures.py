@@ -18,7 +18,8 @@ from common.model.backups import (
 )
 from common.model.caller_context import acting_as
 from common.model.mounts import Mount, VolumeOptions
-from common.model.task import ContainerSpec
+from common.model.service import Service
+from common.model.task import ContainerSpec, Task, TaskState
 from common.model.volume import VolumeRecord
 from common.protocol import backups as actions
 from common.protocol.node_resources import ResourceReport
@@ -121,6 +122,22 @@ async def test_data_in_no_volume_is_not_covered_until_its_node_says_otherwise(no
         assert gaps == ([] if answer == () else ["db:/app/a.db"])
         with acting_as(stranger):
             assert "a.db" not in repr(coverage.overview(nodes.store.view(), nodes.clock.now()))
+
+
+async def test_a_stopped_service_keeps_its_data_in_no_volume(nodes, db):
+    nodes.layer_data = ("/app/a.db",)
+    assert await nodes.run() == ""
+
+    def stop(tx):
+        for service in tx.find(Service):
+            tx.put(replace(service, stopped_at=tx.now))
+        for task in tx.find(Task):
+            tx.put(replace(task, status=replace(task.status, state=TaskState.SHUTDOWN)))
+
+    await nodes.store.update(stop)
+    assert await nodes.run() == ""
+    gaps = coverage.find_uncovered_data(nodes.store.view())
+    assert [gap.name for gap in gaps] == ["db:/app/a.db"]
 
 
 async def test_a_pause_that_is_too_short_is_tried_only_on_schedule(nodes, db):
