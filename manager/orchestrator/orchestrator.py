@@ -365,6 +365,9 @@ class Orchestrator:
             return
         for task in left:
             tracker.add_planned_stop(task)
+            stored = tx.get(Task, task.id)
+            if stored and replace(stored, desired_state=task.desired_state) != task:
+                tracker.record_task_change(task)  # any other change has to be planned again
         self._trackers[id] = tracker
 
     def _check_changed_slots(

@@ -16,6 +16,7 @@ from common.reason_codes import Reason
 from manager.orchestrator import dependencies
 from manager.orchestrator.dependency_index import DependencyIndex
 from manager.store.store import View
+from manager.store.view import ENTRY_CHANGES_MAX
 from tests.support import build
 from tests.support.fakes.fake_agents import image_of, running, until
 from tests.support.fakes.memory_proposer import memory_store
@@ -65,6 +66,15 @@ async def test_a_service_starts_when_all_its_dependencies_are_met(
     assert len(done) == 2
     assert len(running(full_world.tasks(db.id))) == 1
     assert {task.status.err for task in full_world.tasks(web.id)} == {""}
+
+
+async def test_more_tasks_than_one_entry_holds_stop_waiting(full_world: World) -> None:
+    count = ENTRY_CHANGES_MAX + 20
+    web = await full_world.create(replicas=count, labels=depends_on("db"))
+    await until(full_world.store, lambda view: view.count(Task) == count, "all tasks")
+    await full_world.create("db")
+    await full_world.all_running(web, count)
+    assert not waiting(full_world.store.view(), web)
 
 
 async def test_a_new_leader_starts_a_service_whose_dependency_is_met_now(full_world: World) -> None:
