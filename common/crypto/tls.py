@@ -101,6 +101,12 @@ def unverified_context() -> ssl.SSLContext:
     return context
 
 
+@functools.cache
+def shared_unverified_context() -> ssl.SSLContext:
+    """Return the same for frequent probes. Nobody may change it."""
+    return unverified_context()
+
+
 def internet_client_context(authorities: str = "") -> ssl.SSLContext:
     """Return the TLS settings for servers outside the cluster.
 

@@ -325,7 +325,7 @@ async def _connect(address: str, host: str, *, secure: bool) -> http_probe.Conne
         if secure:
             # A step of its own: if uvloop is cancelled while it connects with TLS, it goes on with
             # the handshake, and logs its failure as an error.
-            await writer.start_tls(tls.unverified_context(), server_hostname=host)
+            await writer.start_tls(tls.shared_unverified_context(), server_hostname=host)
             shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
             if server_certificate.STAND_IN.encode() in shown:
                 raise ssl.SSLError("the host has no certificate yet")

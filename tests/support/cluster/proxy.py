@@ -64,8 +64,10 @@ class Proxies:
         """Return what a machine's address reaches on the proxy's network, by address."""
         return {
             attachment.address.partition("/")[0]: process
-            for process in self._cluster.running()
-            if process.sandbox and self._cluster.network.reaches(source, process.machine.address)
+            for machine in self._cluster.machines
+            if self._cluster.network.reaches(source, machine.address)
+            for process in machine.shim.processes.values()
+            if process.is_running and process.sandbox
             for attachment in process.sandbox.attachments
             if attachment.network_id == proxy_network.NETWORK_ID
         }

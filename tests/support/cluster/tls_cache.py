@@ -69,6 +69,7 @@ def install(patch: pytest.MonkeyPatch) -> None:
         replace_everywhere(patch, function, functools.partial(replay, function))
     for create in (tls.client_context, tls.server_context, tls.unverified_context):
         replace_everywhere(patch, create, functools.partial(_create_context, create))
+    patch.setattr(tls, "shared_unverified_context", functools.cache(tls.unverified_context))
     patch.setattr(tls, "_handshake", _verify_now)
     patch.setattr(der, "validity_period", _validity_period)
 
