@@ -403,7 +403,7 @@ class Deployments:
         return DeployResponse(
             deployment=await self._describe(self._store.view(), deployment),
             parts=parts,
-            warnings=await run_cpu_bound(50 * len(deployment.steps), warnings),
+            warnings=await self._stacks.in_thread_if_large(spec, lambda _: warnings()),
         )
 
     def _roll_back(

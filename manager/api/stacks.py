@@ -64,6 +64,7 @@ from manager.queries.stacks import (
 )
 from manager.routes import error_page, maintenance, validation
 from manager.specs.backup_job_names import backup_job_name
+from manager.specs.local_volumes import volume_mounts
 from manager.store.node_version_checks import check_manager_releases
 from manager.store.store import Store, Tx, View
 from manager.volume_rules import sharing
@@ -431,6 +432,8 @@ class Stacks:
 def _steps(spec: StackSpec) -> int:
     services = (*spec.services, *(spec.left_out or ()))
     parts = sum(map(len, (services, spec.networks, spec.secrets, spec.configs)))
+    # A volume costs about as much as a service.
+    parts += sum(len(list(volume_mounts(service.task_template))) for service in services)
     files: tuple[SecretSpec | ConfigSpec, ...] = (*spec.secrets, *spec.configs)
     templates = (one for one in files if one.templating is not None)
     return max(parts * _STEPS_A_PART, task_template.estimate_render_cost(*services, *templates))

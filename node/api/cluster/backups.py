@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 from msgspec.structs import replace
 
+from common.cpu_offload import run_in_thread
 from common.errors import Invalid
 from common.model.backups import BackupPlanCreate, backup_version
 from common.protocol.exec import ExecRequest
@@ -68,8 +69,8 @@ class BackupRepositoryRoutes:
     async def overview(self, request: web.Request) -> web.StreamResponse:
         from manager.backups.coverage import overview  # only managers need it
 
-        view = leading_manager(self._daemon).store.view()
-        return json_response(overview(view, self._daemon.clock.now()))
+        view, now = leading_manager(self._daemon).store.view(), self._daemon.clock.now()
+        return json_response(await run_in_thread(lambda: overview(view, now)))
 
     async def enable(self, request: web.Request) -> web.StreamResponse:
         asked = await params.read_body(request, BackupPlanCreate)
