@@ -16,6 +16,7 @@ from cli.deploy import (
     committed_env_files,
     deployed_files,
     preflight,
+    stack_size,
     untrusted_values,
 )
 from cli.deploy.pull_policies import Policy, read_pull_policies
@@ -76,6 +77,7 @@ def prepare_stack(
     """
     content = choices.content or ContentOptions()
     profiles = content.profiles or project.profiles
+    stack_size.check_service_count(project, profiles)
     lines: list[str] = []
     if project.is_on_disk:
         with untrusted_values.checked(client, project):
