@@ -24,6 +24,7 @@ _USUAL = (
     *((f"{directory}/", one) for one in DATABASES for directory in one.directories.split()),
     (f"{_POSTGRESQL_HOME}/", POSTGRESQL),
 )
+_USUAL_PREFIXES = tuple(directory for directory, _ in _USUAL)
 
 
 def configured(
@@ -70,7 +71,9 @@ def database_at(target: str, env: Iterable[str]) -> DatabaseKind | None:
     if any(is_within(directory, target) for directory in chosen):
         return POSTGRESQL
     inside = f"{_clean(target)}/"
-    return next((one for directory, one in _USUAL if inside.startswith(directory)), None)
+    if not inside.startswith(_USUAL_PREFIXES):
+        return None
+    return next(one for directory, one in _USUAL if inside.startswith(directory))
 
 
 def is_within(path: str, directory: str) -> bool:

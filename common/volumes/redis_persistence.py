@@ -34,15 +34,20 @@ def find_persistence(
     settings = " ".join((*container.command, *container.args, *container.env))
     if _SAVES.search(settings) or labels.get(STATEFUL, "").strip() == "on":
         return Persistence.REQUESTED
-    mounts = anonymous_volumes.without_names(container).mounts
-    has_files = mounts or container.configs or project_mounts.from_spec(container)
-    if has_files or _NAMES_FILES.search(settings):
+    if _has_files(container) or _NAMES_FILES.search(settings):
         return Persistence.POSSIBLE
     return Persistence.DEFAULT
 
 
+def _has_files(container: ContainerSpec) -> bool:
+    mounts = anonymous_volumes.without_names(container).mounts
+    return bool(mounts or container.configs or project_mounts.from_spec(container))
+
+
 def may_be_cache(labels: Mapping[str, str], container: ContainerSpec | None) -> bool:
     """Say whether this is a Redis that starts empty instead of waiting for its dump's node."""
+    if container is None or _has_files(container):
+        return False  # this is asked for each volume, and classifying all mounts takes long
     return find_persistence(labels, container) is Persistence.DEFAULT
 
 

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import PurePosixPath
 from typing import Any, NamedTuple
 
+from common.identity_cache import cache_by_identity
 from common.model.extension_labels import ROUTE, STATEFUL
 from common.model.mounts import Mount, VolumeOptions
 from common.model.service import Service, ServiceSpec
@@ -123,6 +124,7 @@ def classify_spec(
     )
 
 
+@cache_by_identity  # rules ask again for each volume, and for each other service of the stack
 def classify_service(service: Service) -> ServiceKind:
     """Classify `service`, also by what its nodes have reported of its image."""
     return classify_spec(service.spec, stored_settings(service.image_env))

@@ -49,11 +49,12 @@ def _has_passed_before(view: View, task: Task) -> bool:
 
 def _is_awaited(view: View, deployment: Deployment, task: Task) -> bool:
     name = task.service_annotations.name.lower()
+    members = {step.name.lower() for step in deployment.all_steps}
     return any(
         dependency.condition == "healthy"
         and name in extensions.candidate_service_names(other.spec, dependency.name)
-        for step in deployment.all_steps
-        for other in view.find(Service, name=step.name)
+        for other in view.find(Service, awaits=name)
+        if not other.pending_delete and other.spec.name.lower() in members
         for dependency in extensions.parse_stored(other.spec).depends_on
     )
 

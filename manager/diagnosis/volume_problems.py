@@ -293,8 +293,7 @@ def _restore_elsewhere(view: View, service: Service, known: list[VolumeLocation]
     for name in names:
         if spare_volumes.find_owner(view, name) and remedies.can_restore(view, service, name):
             return spare_volumes.group_restore_remedy(service)
-    ways = (recovery_groups.recovery_remedy(view, node_id, name) for name in names)
-    return next(filter(None, ways), "")
+    return recovery_groups.recovery_remedy(view, node_id, names) or ""
 
 
 def _pinned_by_constraints(view: View, service: Service, task: Task) -> Problem | None:

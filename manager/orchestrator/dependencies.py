@@ -179,11 +179,8 @@ def blocking_services(view: View, service: Service) -> list[Service]:
 
 def dependents(view: View, service: Service) -> list[Service]:
     """Return the services that depend directly on `service`."""
-    return [
-        other
-        for other in view.all(Service)
-        if service.spec.name.lower() in dependency_names(other.spec)
-    ]
+    name = service.spec.name.lower()
+    return [one for one in view.find(Service, awaits=name) if name in dependency_names(one.spec)]
 
 
 def runs_to_completion(view: View, service: Service) -> bool:
@@ -194,7 +191,7 @@ def runs_to_completion(view: View, service: Service) -> bool:
     return defaults.service_restart_rules(service.spec).condition != "any" and any(
         dep.condition == "completed"
         and name in extensions.candidate_service_names(other.spec, dep.name)
-        for other in view.all(Service)
+        for other in view.find(Service, awaits=name)
         for dep in extensions.parse_stored(other.spec).depends_on
     )
 

@@ -93,13 +93,15 @@ def data_loss_risks(
     if not may_hold_data(spec := service.spec):
         return []
     container = spec.task_template.container_spec or ContainerSpec()
+    if not (paths := ephemeral_paths(spec.labels, container, declared)):
+        return []
     kept = set(anonymous_names(service)) if spec.mode.is_single else set()
     if keeps_volumes and spec.mode.is_single:
         kept |= {*anonymous_volumes.lasting_paths(container, declared.volumes if declared else ())}
     kept |= anonymous_volumes.given_names(container).keys()
     return [
         _risk(service, container, path, reason)
-        for path, reason in ephemeral_paths(spec.labels, container, declared).items()
+        for path, reason in paths.items()
         if path not in kept or path in renewed
     ]
 

@@ -6,8 +6,9 @@ An unknown label with this prefix is refused, because its user expects an effect
 import dataclasses
 import datetime as dt
 import difflib
+import functools
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from ipaddress import ip_network
 from typing import Any
 
@@ -199,13 +200,13 @@ def parse_stored(spec: ServiceSpec) -> ServiceExtensions:
 
 def parse_labels(spec: ServiceSpec) -> ServiceExtensions:
     """Return the settings in the labels of `spec`. Raises Invalid."""
-    found = {
-        name: text for name, text in spec.labels.items() if name.startswith(extension_labels.PREFIX)
-    }
-    return _read(found, spec.labels.get(extension_labels.STACK, "")) if found else _NONE
+    own = [label for label in spec.labels.items() if label[0].startswith(extension_labels.PREFIX)]
+    return _read(tuple(own), spec.labels.get(extension_labels.STACK, "")) if own else _NONE
 
 
-def _read(given: Mapping[str, str], stack: str) -> ServiceExtensions:
+@functools.lru_cache(maxsize=1024)  # each rule asks again, for each task and volume
+def _read(labels: tuple[tuple[str, str], ...], stack: str) -> ServiceExtensions:
+    given = dict(labels)
     values: dict[str, Any] = {}
     for name, text in given.items():
         if route_options.split_key(name)[0] in route_options.LABELS:

@@ -4,11 +4,13 @@ import enum
 import functools
 import re
 from collections.abc import Iterator
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from common.errors import Invalid
+from common.identity_cache import cache_by_identity
 from common.model import extension_labels
 from common.model.mounts import Mount
 from common.model.node import Node, NodeDescription
@@ -55,6 +57,19 @@ def volume_mounts(spec: TaskSpec) -> Iterator[Mount]:
             yield mount
 
 
+class _MountIndex(NamedTuple):
+    by_source: dict[str, list[Mount]]
+    has_templates: bool
+
+
+@cache_by_identity  # rules ask for each volume in turn
+def _mount_index(spec: TaskSpec) -> _MountIndex:
+    by_source: dict[str, list[Mount]] = {}
+    for mount in volume_mounts(spec):
+        by_source.setdefault(mount.source, []).append(mount)
+    return _MountIndex(by_source, any("{{" in source for source in by_source))
+
+
 def anonymous_names(service: Service, slot: int | None = None) -> dict[str, str]:
     """Return path -> name for the anonymous volumes that `service` keeps for `slot`, or for any."""
     is_any = slot is None or service.spec.mode.is_single
@@ -99,6 +114,7 @@ def may_be_cache(spec: ServiceSpec) -> bool:
     return redis_persistence.may_be_cache(spec.labels, spec.task_template.container_spec)
 
 
+@cache_by_identity
 def has_only_logs_or_caches(spec: TaskSpec) -> bool:
     """Whether all that tasks of `spec` write to volumes is in /var/log or /var/cache."""
     targets = [mount.target for mount in volume_mounts(spec) if not mount.read_only]
@@ -152,13 +168,18 @@ def task_volumes(
     """
     found: dict[str, NamedVolume] = {}
     for mount in volume_mounts(effective_template(service, slot, spec)):
-        name, scope = _name(mount.source, service, slot, node)
-        if anonymous_volumes.is_kept(mount) and not service.spec.mode.is_single:
-            scope = VolumeScope.SLOT
-        driver = mount.volume_options.driver_config if mount.volume_options else None
-        is_plain = driver is None or (driver.name in ("", "local") and not driver.options)
-        found.setdefault(name, NamedVolume(name, scope, is_plain))
+        volume = _volume_of(mount, service, slot, node)
+        found.setdefault(volume.name, volume)
     return list(found.values())
+
+
+def _volume_of(mount: Mount, service: Service, slot: int, node: Node | None) -> NamedVolume:
+    name, scope = _name(mount.source, service, slot, node)
+    if anonymous_volumes.is_kept(mount) and not service.spec.mode.is_single:
+        scope = VolumeScope.SLOT
+    driver = mount.volume_options.driver_config if mount.volume_options else None
+    is_plain = driver is None or (driver.name in ("", "local") and not driver.options)
+    return NamedVolume(name, scope, is_plain)
 
 
 def max_concurrent_tasks(service: Service) -> int:
@@ -225,6 +246,13 @@ def mounts_of_volume(
     spec = effective_template(service, slot, spec)
     if is_bind_record_name(name):
         return [mount for mount in _paths(spec) if _path_name(service, mount) == name]
+    return _named_mounts(service, name, slot, spec)
+
+
+def _named_mounts(service: Service, name: str, slot: int, spec: TaskSpec) -> list[Mount]:
+    index = _mount_index(spec)
+    if not index.has_templates:
+        return list(index.by_source.get(name, ()))
     return [m for m in volume_mounts(spec) if _name(m.source, service, slot, None)[0] == name]
 
 
@@ -241,8 +269,10 @@ def find(service: Service, name: str, spec: TaskSpec | None = None) -> NamedVolu
     if spec is not None and spec is not service.spec.task_template:
         service = replace(service, spec=replace(service.spec, task_template=spec))
     slot = first_slot_mounting(service, name)
-    found = task_volumes(service, slot) if slot is not None else ()
-    return next((volume for volume in found if volume.name == name), None)
+    if slot is None:
+        return None
+    mounts = _named_mounts(service, name, slot, effective_template(service, slot))
+    return _volume_of(mounts[0], service, slot, None) if mounts else None
 
 
 def volume_scope(service: Service, name: str, spec: TaskSpec | None = None) -> VolumeScope:
@@ -276,12 +306,12 @@ def first_slot_mounting(service: Service, volume: str, node: Node | None = None)
 
     The slot may be empty now: `data-7` belongs to slot 7, also while there are three replicas.
     """
-    sources = [mount.source for mount in volume_mounts(effective_template(service))]
+    sources, has_templates = _mount_index(effective_template(service))
     slots = initial_slots(service)
     for kept in service.anonymous_volumes:
         if kept.name == volume and volume in sources:
             return slots[0] if service.spec.mode.is_single else kept.slot
-    if not any("{{" in source for source in sources):
+    if not has_templates:
         return slots[0] if volume in sources else None
     named = map(int, re.findall(r"[1-9]\d{0,8}", volume)) if slots[0] else ()
     for slot in (slots[0], *named, *slots[1:_SLOTS_TRIED]):

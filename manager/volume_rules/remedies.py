@@ -75,15 +75,15 @@ def with_blockers_stopped(view: View, volume: str, step: Words) -> Remedy:
 
 def can_restore(view: View, service: Service, volume: str = "") -> bool:
     """Whether `volume`, or any of `service`, has backups, and no global service is in the way."""
-    all_ = (
-        one
+    has_job = extension_labels.BACKUP_BY in service.spec.labels
+    names = [volume] if volume else local_volumes.volume_record_names(service)
+    if not (has_job or is_in_repository(view, names)):
+        return False
+    return not any(
+        one.spec.mode.global_ is not None
         for name in local_volumes.volume_record_names(service)
         for one in consumers.services_mounting(view, name)
     )
-    has_global = any(one.spec.mode.global_ is not None for one in all_)
-    has_job = extension_labels.BACKUP_BY in service.spec.labels
-    names = [volume] if volume else local_volumes.volume_record_names(service)
-    return (has_job or is_in_repository(view, names)) and not has_global
 
 
 def is_in_repository(view: View, volumes: list[str]) -> bool:

@@ -61,10 +61,10 @@ def foreign_volumes(
 
 def is_kept_out(view: View, service: Service, volume: str) -> bool:
     """Whether `volume` is one of the `foreign_volumes` of `service`."""
+    if not (owner := earlier_user(view, service, volume)):
+        return False
     slot = local_volumes.first_slot_mounting(service, volume) or 0
-    is_defined = volume in defined_volumes(service, slot)
-    owner = earlier_user(view, service, volume) if is_defined else ""
-    return bool(owner) and not may_share(view, service, owner)
+    return volume in defined_volumes(service, slot) and not may_share(view, service, owner)
 
 
 def remembered_namesakes(service: Service, volume: str, copy: VolumeCopy) -> list[str]:

@@ -4,7 +4,7 @@
 """
 
 import datetime as dt
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from common.model.backups import BackupStatus
@@ -132,11 +132,18 @@ def find_group(view: View, node_id: str, volume: str) -> RecoveryGroup | None:
     return RecoveryGroup(tuple(saved), tuple(disposable), tuple(unsaved), services)
 
 
-def recovery_remedy(view: View, node_id: str, volume: str) -> Remedy | None:
-    """Return how the services of `volume` go on from backups, or None if they have none."""
-    group = find_group(view, node_id, volume)
-    if group is None or not group.saved:
-        return None
+def recovery_remedy(view: View, node_id: str, volumes: Iterable[str]) -> Remedy | None:
+    """Return how the first group of `volumes` that has backups goes on from them, or None."""
+    seen = set[str]()
+    for volume in volumes:
+        if volume not in seen and (group := find_group(view, node_id, volume)):
+            if group.saved:
+                return _group_remedy(view, node_id, group, volume)
+            seen.update(group.volumes)
+    return None
+
+
+def _group_remedy(view: View, node_id: str, group: RecoveryGroup, volume: str) -> Remedy:
     for name in group.saved:
         if by_version := remedies.last_good_remedy(view, name):
             return by_version

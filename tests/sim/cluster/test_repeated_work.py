@@ -2,21 +2,35 @@
 
 import asyncio
 import contextlib
+import json
 import re
+from pathlib import Path
 from unittest.mock import patch
 
+import pytest
+
+from cli.deploy import stack_size
+from common.compose import service_spec
+from common.compose.project import LoadOptions, load_project
+from common.compose.stack_spec import convert_stack
+from common.model.service import Service
+from common.volumes import service_kind
 from manager.backups import coverage
+from manager.backups.restore import recovery_groups
 from manager.dry_run.planner import Planner
 from manager.orchestrator import dependencies
 from manager.scheduler import scheduler
+from manager.specs import extensions, local_volumes
 from manager.verdicts import progress
 from manager.volume_operations import drain_moves, move_plan
 from manager.volume_rules import consumers, sharing
+from node.host.daemon_limits import API_BODY_LIMIT
 from tests.sim.cluster.steps import deploy, output_of, placing_on
 from tests.support.cluster.backup_repository import BackupRepository
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import runs_on
 from tests.support.cluster.registry import Program
+from tests.support.fakes.counted_reads import count_reads
 
 
 def counting(owner, name):
@@ -51,6 +65,54 @@ async def test_a_service_is_not_read_again_for_each_of_its_volumes():
             await deploy_stores(cluster, 1, 30)
         assert 0 < reads.call_count < 15
         assert not pairs.call_count
+
+
+async def test_the_mounts_of_a_service_are_read_equally_often_however_many_they_are():
+    async def reads(volumes):
+        async with simulated_cluster() as cluster:
+            with (
+                counting(local_volumes, "volume_mounts") as scans,
+                counting(service_kind, "classify") as kinds,
+            ):
+                await deploy_stores(cluster, 1, volumes)
+                await cluster.shoal("why")
+            return scans.call_count + kinds.call_count
+
+    assert await reads(40) < await reads(10) + 30
+
+
+async def test_why_finds_the_volumes_that_a_service_waits_for_together_once():
+    async with simulated_cluster(workers=1) as cluster:
+        async with placing_on(cluster, "w1"):
+            await deploy_stores(cluster, 1, 10)
+        cluster["w1"].power_off()
+        await asyncio.sleep(60)
+        with counting(recovery_groups, "find_group") as searches:
+            await cluster.attempt("why")
+        assert searches.call_count == 1
+
+
+async def test_a_drain_reads_only_the_services_that_await_one(monkeypatch):
+    count = 15
+    services = {f"s{n}": {"image": "web:1", "restart": "on-failure"} for n in range(count)}
+    services["app"] = {"image": "web:1", "depends_on": ["s0"]}
+    async with simulated_cluster(workers=1) as cluster:
+        async with placing_on(cluster, "w1"):
+            await deploy(cluster, "a", services)
+        reads, ask, costs = count_reads(monkeypatch), dependencies.runs_to_completion, []
+
+        def counted(view, service):
+            before = reads[Service]
+            answer = ask(view, service)
+            costs.append(reads[Service] - before)
+            return answer
+
+        monkeypatch.setattr(dependencies, "runs_to_completion", counted)
+        with counting(extensions.route_options, "parse") as parses:
+            await cluster.shoal("node drain --wait w1")
+        assert len(costs) >= count
+        assert max(costs) == 1
+        assert not parses.call_count
 
 
 async def test_a_pass_of_the_scheduler_places_a_limited_number_of_volumes(monkeypatch):
@@ -131,3 +193,24 @@ async def test_an_idle_cluster_does_not_look_for_volumes_to_back_up(monkeypatch,
         with counting(coverage, "covered_volumes") as searches:
             await asyncio.sleep(60)
         assert not searches.call_count
+
+
+async def test_far_too_many_services_are_refused_before_any_is_converted(monkeypatch):
+    assert stack_size.REQUEST_BYTES_MAX == API_BODY_LIMIT
+    monkeypatch.setattr(stack_size, "REQUEST_BYTES_MAX", 1 << 20)
+    lines = (f"  s{number}: {{image: web}}\n" for number in range(10_000))
+    async with simulated_cluster() as cluster:
+        cluster.write({"compose.yaml": "services:\n" + "".join(lines)})
+        with counting(service_spec, "convert_service") as conversions:
+            result = await cluster.attempt("stack plan a")
+        assert "its 10,000 services take more than 1 MiB" in result.stderr
+        assert not conversions.call_count
+
+
+@pytest.mark.parametrize("network", [{}, {"network_mode": "host"}, {"network_mode": "none"}])
+def test_no_service_is_smaller_than_the_early_refusal_assumes(network, tmp_path):
+    service = {"image": "a", "deploy": {"mode": "global"}, **network}
+    (tmp_path / "compose.yaml").write_text(json.dumps({"services": {"a": service}}))
+    project = load_project(LoadOptions(tmp_path, name="x"), {}, Path.read_bytes)
+    [spec] = convert_stack(project, "x")["Services"]
+    assert len(json.dumps(spec, separators=(",", ":"))) > stack_size.SERVICE_BYTES_MIN

@@ -1,0 +1,40 @@
+"""Remembers results for large immutable objects, which cannot be hashed, or only slowly."""
+
+import functools
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+A = TypeVar("A")
+T = TypeVar("T")
+
+# Enough for the services of a large stack. Each entry may keep an outdated object in memory.
+_ENTRIES = 256
+
+
+class _Same(Generic[A]):
+    """A key that is equal only for the same object. It keeps the object, so its id stays unique."""
+
+    __slots__ = ("value",)
+
+    def __init__(self, value: A) -> None:
+        self.value = value
+
+    def __hash__(self) -> int:
+        return id(self.value)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Same) and other.value is self.value
+
+
+def cache_by_identity(function: Callable[[A], T]) -> Callable[[A], T]:
+    """Keep the last results of a pure function. Nobody may change its argument or its result."""
+
+    @functools.lru_cache(_ENTRIES)
+    def calculate(key: _Same[A]) -> T:
+        return function(key.value)
+
+    @functools.wraps(function)
+    def cached(value: A) -> T:
+        return calculate(_Same(value))
+
+    return cached
