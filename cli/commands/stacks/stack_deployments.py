@@ -236,7 +236,7 @@ def _failure(client: Client, stack: str, deployment: Deployment, how: WaitOption
         return CliError(f"{error}\nIts rollback has not succeeded: {second}")
     outcome = f"The stack runs deployment {back['RollbackTo']} again."
     changed = (one for one in deployment["Services"] if one["IsChanged"] and not one["IsHeld"])
-    undone = {one["Name"] for one in (*back["Services"], *back["Parts"])}
+    undone = {one["Name"] for one in (*back["Services"], *back.get("Parts", ()))}
     if staying := sorted({one["Name"] for one in changed} - undone):
         outcome += f" Not rolled back: {', '.join(staying)}."
     if stopped := sorted(back.get("Stopped", ())):
