@@ -206,6 +206,8 @@ export interface Revision {
   Cause: string;
   /** The client that made it. Empty or missing: the cluster itself, or before release 0.3.0. */
   By?: string;
+  /** Whether it has worked. Missing before release 0.9.0. */
+  Proven?: boolean;
   Spec: ServiceSpec;
 }
 

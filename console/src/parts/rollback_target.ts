@@ -16,16 +16,20 @@ const isSame = (a: ServiceSpec, b: ServiceSpec): boolean => JSON.stringify(a) ==
 /**
  * Choose as `shoal service rollback` does. An update that changed nothing has made `PreviousSpec` the
  * current spec. Then the target is the newest revision that differs, and that has not failed.
+ * Proven ones come first.
  */
 export function rollbackTarget({ Spec: now, PreviousSpec: previous }: Service, history: Revision[]): RollbackTarget {
   const query = { rollback: "previous" } as const;
   if (previous === undefined || !isSame(previous, now)) return { spec: previous && restored(previous, now), query };
   let isUndone = false; // the rollback of a failed update undid all revisions since the one that it restored
-  for (const { Revision: number, Spec: spec, Cause: cause } of history) {
-    if (isSame({ ...spec, Mode: now.Mode }, now)) isUndone = cause === FAILED;
-    else if (!isUndone) return { spec: restored(spec, now), query: { rollbackTo: number } };
+  const kept: Revision[] = [];
+  for (const revision of history) {
+    if (isSame({ ...revision.Spec, Mode: now.Mode }, now)) isUndone = revision.Cause === FAILED;
+    else if (!isUndone) kept.push(revision);
   }
-  return { spec: undefined, query };
+  const target = kept.find((revision) => revision.Proven === true) ?? kept[0];
+  if (target === undefined) return { spec: undefined, query };
+  return { spec: restored(target.Spec, now), query: { rollbackTo: target.Revision } };
 }
 
 /** An autoscaled service keeps its number of replicas. */
