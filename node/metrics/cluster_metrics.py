@@ -17,11 +17,11 @@ from common.model.task import SECOND, Task, TaskState
 from manager.api.manager_status import list_managers
 from manager.api.services import count_service_tasks
 from manager.manager import Manager
+from manager.orchestrator import update
 from manager.store.view import View
 from node.metrics.prometheus_text import Labels, Metric, counter, gauge
 
 STEP = 200  # after this many objects, let other asyncio tasks run
-_UPDATE_STATES = ("updating", "paused", "rollback_started", "rollback_paused")
 
 
 async def cluster_metrics(manager: Manager) -> AsyncIterator[Metric]:
@@ -137,9 +137,8 @@ async def _services(view: View) -> AsyncIterator[Metric]:
             continue
         stack = service.spec.labels.get(STACK, "")
         labels = {"service": service.spec.name} | ({"stack": stack} if stack else {})
-        state = service.update_status.state if service.update_status is not None else ""
-        if state in _UPDATE_STATES:
-            updates.append(({**labels, "state": state}, 1))
+        if update.is_in_progress(service) or update.is_paused(service):
+            updates.append(({**labels, "state": update.state_of(service)}, 1))
         if not service.spec.mode.is_job:
             status = count_service_tasks(service, view.find(Task, service_id=service.id), down)
             wanted.append((labels, status.desired_tasks))

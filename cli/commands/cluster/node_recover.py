@@ -157,7 +157,8 @@ def _broken_before(client: Client, restored: Collection[str]) -> set[str]:
         name = service["Spec"]["Name"]
         state = (service.get("UpdateStatus") or {}).get("State")
         # The update of a restored service may only have waited for its volume.
-        is_stuck = state in _PAUSED or (state == "updating" and name not in restored)
+        has_reason = name in restored or service.get("StoppedAt")
+        is_stuck = state in _PAUSED or (state == "updating" and not has_reason)
         if is_stuck and (name in restored or stack_of[name] in stacks):
             broken.add(name)
     return broken

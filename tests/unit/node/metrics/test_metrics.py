@@ -9,9 +9,11 @@ from types import SimpleNamespace
 
 import pytest
 from aiohttp import ClientSession
+from msgspec.structs import replace
 
 from common.histogram import Histogram
 from common.model.container import ContainerCreate
+from common.model.service import UpdateStatus
 from common.model.task import TaskState
 from node.listeners.unauthenticated_limits import max_connections
 from node.metrics.collector import MetricsCollector, serve_metrics
@@ -56,6 +58,19 @@ def test_metrics_are_written_in_the_text_format_of_prometheus():
     assert 'd_seconds_bucket{x="y",le="+Inf"} 4\n' in text
     assert 'd_seconds_sum{x="y"} 99.305\n' in text
     assert 'd_seconds_count{x="y"} 4\n' in text
+
+
+@pytest.mark.parametrize(
+    ("state", "is_stopped", "is_shown"),
+    [("updating", False, True), ("updating", True, False), ("paused", True, True)],
+)
+async def test_the_update_of_a_stopped_service_does_not_run(daemon, state, is_stopped, is_shown):
+    web = replace(build.service("web"), update_status=UpdateStatus(state=state))
+    await daemon.manager.store.update(
+        lambda tx: tx.put(replace(web, stopped_at=tx.now if is_stopped else None))
+    )
+    found = values(await MetricsCollector(daemon).prometheus_text())
+    assert (f'shoal_service_update{{service="web",state="{state}"}}' in found) == is_shown
 
 
 async def test_metrics_include_nodes_tasks_and_services_of_the_cluster(daemon):

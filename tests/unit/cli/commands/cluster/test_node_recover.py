@@ -205,6 +205,12 @@ def test_what_was_broken_before_is_named_and_not_awaited(
     assert ("worker; see: shoal why" in said) == ("worker" not in expected)
 
 
+def test_the_update_of_a_stopped_service_is_not_taken_for_failed(machines, awaited):
+    stopped = {"StoppedAt": "2026-01-01T00:00:00Z"}
+    machines.services.append(service("worker", "shop", "updating") | stopped)
+    assert "had failed before" not in shoal(f"{RECOVER} --machine-is-off")
+
+
 @pytest.mark.parametrize(
     ("update", "is_restored", "fails"),
     [("paused", True, False), ("paused", False, True), ("completed", True, True)],
