@@ -74,8 +74,6 @@ def defer_task_stops(
     for task in lingering:
         del leaving[task.id]
     due = [task for task in leaving.values() if not _outlasts_apps(context, task_plan, view, task)]
-    if task_plan.is_partial and due and not _serves_elsewhere(context, task_plan, view):
-        due, task_plan.needs_full_pass = [], True  # the gate has to see all slots
     is_pinned = service.spec.mode.replicated is None or sharing.is_pinned_to_home(view, service)
     free = _let_through(context, task_plan, due, Motive.REMOVE if is_pinned else Motive.MOVE)
     spared |= leaving.keys() - {task.id for task in free}
@@ -122,13 +120,6 @@ def _let_through(
     return free
 
 
-def _serves_elsewhere(context: ServiceContext, task_plan: TaskPlan, view: View) -> bool:
-    """Whether a slot serves that the partial plan leaves out."""
-    planned = task_plan.slots()
-    others = (t for t in view.find(Task, service_id=context.service.id) if t.slot not in planned)
-    return any(serves(context, Slot(task.slot, (task,))) for task in others)
-
-
 def _outlasts_apps(context: ServiceContext, task_plan: TaskPlan, view: View, task: Task) -> bool:
     """Whether `task` is global, and its drained node still runs others, whose logs it may ship."""
     if task.slot or is_on_down_node(context, task) or is_misplaced(context, task):
@@ -137,8 +128,7 @@ def _outlasts_apps(context: ServiceContext, task_plan: TaskPlan, view: View, tas
         other.slot and other.status.state in (TaskState.STARTING, TaskState.RUNNING)
         for other in view.find(Task, node_id=task.node_id)
     )
-    if has_apps:
-        task_plan.schedule_wakeup(context.now + _RECHECK)
+    task_plan.awaits_other_services |= has_apps
     return has_apps
 
 

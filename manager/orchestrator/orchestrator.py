@@ -135,7 +135,7 @@ class Orchestrator:
         self._is_upgraded = False  # True: the cluster has begun to work as a later release
         self._wake: dict[str, dt.datetime] = {}
         self._updating: dict[str, None] = {}  # ids of services with an update in progress
-        self._stopping_later: dict[str, None] = {}  # ids of services that wait for their dependents
+        self._stopping_later: dict[str, None] = {}  # ids of services that wait for others to end
         self._dependency_index = DependencyIndex()
         self._group_index = GroupIndex()
         # Service id -> its `SlotTracker`. Only large services have one.
@@ -337,6 +337,8 @@ class Orchestrator:
         context = context_with_service(
             context, tx.put(plan_service(context, task_plan, tx, tx.put))
         )
+        if task_plan.awaits_other_services:
+            self._stopping_later[id] = None
         left = self._write(tx, context, task_plan)
         if task_plan.slot_count >= LARGE and context.service.spec.mode.replicated is not None:
             self._start_tracker(tx, context, task_plan, left)

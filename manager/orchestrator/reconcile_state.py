@@ -104,12 +104,18 @@ class TaskPlan:
     """The tasks of one service, including all changes planned so far.
 
     With `of`, the plan covers only some slots of the service, and `of` is the number of all slots.
-    `busy_elsewhere` counts the other slots for whose new tasks an update waits.
+    `busy_elsewhere` counts the other slots for whose new tasks an update waits, and
+    `slots_elsewhere` reads them from the store, one by one.
     """
 
     def __init__(
-        self, tasks: Iterable[Task], of: int | None = None, busy_elsewhere: int = 0
+        self,
+        tasks: Iterable[Task],
+        of: int | None = None,
+        busy_elsewhere: int = 0,
+        slots_elsewhere: Callable[[], Iterable[Slot]] = tuple,
     ) -> None:
+        self.slots_elsewhere = slots_elsewhere
         self._of = of
         self.busy_elsewhere = busy_elsewhere
         self._tasks = {task.id: task for task in sorted(tasks, key=by_age)}
@@ -122,6 +128,7 @@ class TaskPlan:
         )
         self.wake_at: dt.datetime | None = None
         self.needs_full_pass = False
+        self.awaits_other_services = False  # True: the end of any task requests another pass
 
     def put(self, task: Task) -> None:
         """Plan to write `task`."""

@@ -185,7 +185,12 @@ class SlotTracker:
             keys |= dict.fromkeys(itertools.islice(due, most))
         tasks = (task for key in keys for task in _tasks(view, context, key))
         self._busy = busy.difference(keys)  # `update_after_pass` adds the others again
-        return TaskPlan(tasks, of=self.size, busy_elsewhere=len(self._busy))
+
+        def slots_elsewhere() -> Iterator[Slot]:
+            others = (key for key in range(1, self.size + 1) if key not in keys)
+            return (Slot(key, tuple(_tasks(view, context, key))) for key in others)
+
+        return TaskPlan(tasks, self.size, len(self._busy), slots_elsewhere)
 
     def _next_to_update(self, context: ServiceContext, view: View, most: int) -> Iterable[SlotKey]:
         found: list[SlotKey] = []

@@ -39,6 +39,7 @@ from manager.specs import defaults
 
 # No event says that a silent node is back, or that a task has found no node.
 _RECHECK = dt.timedelta(seconds=0.25)
+_UNSEEN_SLOTS = Cause(text="waits for a pass over all slots")  # which follows at once
 
 
 class Motive(enum.Enum):
@@ -63,7 +64,10 @@ class StopGate:
             return cause
         if self.has_other_replica(slot):
             return NO_CAUSE
-        cause = self._awaited_replica(slot) or self._awaited_node(slot)
+        if self._task_plan.is_partial:
+            cause = _UNSEEN_SLOTS
+        else:
+            cause = self._awaited_replica(slot) or self._awaited_node(slot)
         if cause:
             self._task_plan.schedule_wakeup(self._context.now + _RECHECK)
             self._task_plan.needs_full_pass = True  # any slot may end the wait
@@ -74,8 +78,8 @@ class StopGate:
         self._stopping[slot.key] = motive or self._motive
 
     def has_other_replica(self, slot: Slot) -> bool:
-        """Whether another slot serves. Only large services have partial plans."""
-        if self._task_plan.is_partial:
+        """Whether another slot serves."""
+        if self._serves_elsewhere:
             return True
         slots, keys = self._task_plan.slots(), self._may_serve
         for index in reversed(range(len(keys))):
@@ -88,6 +92,10 @@ class StopGate:
         return False
 
     @functools.cached_property
+    def _serves_elsewhere(self) -> bool:
+        return any(serves(self._context, slot) for slot in self._task_plan.slots_elsewhere())
+
+    @functools.cached_property
     def _may_serve(self) -> list[SlotKey]:
         return list(self._task_plan.slots())
 
@@ -96,9 +104,10 @@ class StopGate:
         context = self._context
         for task in slot.tasks:
             until = presumed_stop_time(context, slot, task)
+            if until is None:
+                continue
             # A successor that fits nowhere is no second writer, and its error tells the user more.
-            is_long = until and node_waits.is_long_wait(context, task, until)
-            if until and (not is_long or context.capacity(task.slot)):
+            if not node_waits.is_long_wait(context, task, until) or context.capacity(task.slot):
                 self._task_plan.schedule_wakeup(until)
                 return node_waits.down_node_cause(context, task)
         if not has_running_task(context, slot):

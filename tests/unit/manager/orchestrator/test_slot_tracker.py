@@ -5,10 +5,12 @@ import collections
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from common.model.node import Availability, Node, NodeState
 from common.model.service import UpdateConfig
 from common.model.task import SECOND, Task, TaskState
+from common.reason_codes import Reason
 from manager.orchestrator import orchestrator, update_steps
 from manager.store.store import View
 from tests.support.fakes.fake_agents import image_of, running
@@ -148,3 +150,20 @@ async def test_an_update_whose_tasks_find_no_node_keeps_one_reason(
     await asyncio.sleep(60)
     assert len(reasons) == len(set(reasons))
     assert "waits for task web.1: no suitable node" in reasons[-1]
+
+
+async def test_an_update_spares_the_last_serving_replica_of_a_large_service(world: World) -> None:
+    slow = UpdateConfig(parallelism=1, delay=60 * SECOND, order="stop-first")
+    web = await world.create(replicas=orchestrator.LARGE, update=slow)
+    await world.all_running(web, orchestrator.LARGE)
+    await world.update(web, image="web:2")
+    await asyncio.sleep(10)
+    [last] = [task for task in running(world.tasks()) if task.slot == 2]
+    rebooted = [
+        replace(task, status=replace(task.status, reason_code=Reason.RESTARTING.value))
+        for task in running(world.tasks())
+        if task is not last
+    ]
+    await world.put(*rebooted)
+    await asyncio.sleep(90)
+    assert world.images(web)[:3] == ["web:2", "web:1", "web:2"]
