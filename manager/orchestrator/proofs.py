@@ -1,7 +1,9 @@
 """Marks the revisions of a service that have worked. Does no I/O.
 
 A revision is proven once all of its replicas have served. Replicas that lack a node are left out,
-but one has to have served. A failure within the `monitor` time takes the proof back.
+but one has to have served. After an update that has tolerated failures, half of them suffice: one
+bad node would otherwise tie the way back to an ever older revision. A failure within the `monitor`
+time takes the proof back.
 
 An earlier revision can be proven by its tasks, too. That is how a service gets its first mark if
 release 0.8.0 has begun its update, or if it is so large that no pass has seen all of its tasks.
@@ -21,6 +23,7 @@ from manager.orchestrator.reconcile_state import (
     Slot,
     TaskPlan,
     has_exited,
+    is_crash_loop,
     is_unassigned,
     node_is_down,
     should_run,
@@ -42,14 +45,16 @@ def with_current_proof(context: ServiceContext, task_plan: TaskPlan) -> Service:
     slots = task_plan.slots().values()
     if len(slots) < defaults.replicas(service.spec):
         return service
-    has_served = False
+    served = missing = 0
     for slot in slots:
         tasks = slot.active or slot.tasks[-1:]
         if all(_has_served(context, task_plan, slot, task, service.spec) for task in tasks):
-            has_served = True
+            served += 1
         elif _has_place(context, slot):
-            return service
-    if not has_served:
+            if update.state_of(service) != "completed":
+                return service
+            missing += 1
+    if not served or served < missing:
         return service
     return revisions.with_proof(service, revisions.current_revision(service).number, context.now)
 
@@ -90,9 +95,11 @@ def without_refuted_proof(context: ServiceContext, task_plan: TaskPlan) -> Servi
     watched_until = proven_at + update.rules_of(service).monitor
     failed = [
         task
-        for task in task_plan.tasks()
-        if has_exited(task) and task.updated_at <= watched_until
-        if _has_crashed(service, task) and matches_spec(task, service, service.spec)
+        for slot in task_plan.slots().values()
+        for task in slot.tasks
+        if task.updated_at <= watched_until and _has_crashed(service, task)
+        if matches_spec(task, service, service.spec)
+        if not is_crash_loop(slot, task, context.now)  # the proof does not rest on such a slot
     ]
     if update.is_trying_spec(service) and update.started_at(service) <= proven_at:
         # An update watches each task from the end of its boot, which may be much later.

@@ -16,6 +16,7 @@ from manager.orchestrator.reconcile_state import ServiceContext, TaskPlan, has_e
 from manager.orchestrator.service_conflicts import check_rollback
 from manager.orchestrator.update import is_in_progress, is_rollback, rules_of, state_of, with_status
 from manager.orchestrator.update_slots import failed_task
+from manager.specs.outdated_tasks import constraints
 from manager.specs.revisions import (
     FAILED_UPDATE,
     is_proven,
@@ -83,8 +84,10 @@ def unless_switched_off(context: ServiceContext, view: View) -> Service:
         return service
     if any(meets_constraints(service.spec, node) for node in view.all(Node)):
         return service
-    if not any(map(should_run, view.find(Task, service_id=service.id))):
-        return service  # it was switched off before
+    wanted = constraints(service.spec.task_template)
+    tasks = filter(should_run, view.find(Task, service_id=service.id))
+    if all(constraints(task.spec) == wanted for task in tasks):
+        return service  # it was switched off before, or by a change of its nodes
     try:
         check_rollback(view, service, before)
     except ShoalError:

@@ -21,6 +21,7 @@ from manager.orchestrator.new_tasks import has_touched_files
 from manager.orchestrator.reconcile_state import ServiceContext, Slot, TaskPlan
 from manager.specs import local_volumes, revisions
 from manager.specs.local_volumes import ANYWHERE, VolumeScope
+from manager.specs.outdated_tasks import constraints
 from manager.store.store import View
 from manager.volume_rules import sharing
 
@@ -31,7 +32,7 @@ def rollback_target(service: Service, spec: ServiceSpec) -> ServiceSpec:
     """Return the spec to which `service` goes back after its change to `spec`.
 
     That is the newest one that has worked, with the replicas of `spec` if it is not the current.
-    But a scaling can be undone, and an update that goes on keeps its way back.
+    But a scaling or a switch can be undone, and an update that goes on keeps its way back.
     """
     previous = service.previous_spec
     if previous is not None and update.keeps_update_status(service, spec):
@@ -40,6 +41,8 @@ def rollback_target(service: Service, spec: ServiceSpec) -> ServiceSpec:
     if is_same or revisions.is_proven(service):
         return service.spec
     if found := revisions.last_proven(service):
+        if _is_switched_on_again(service, spec, found[1]):
+            return service.spec
         if revisions.is_same_release(service.spec, found[1]) and not update.is_paused(service):
             return service.spec  # a rotation is under way, and has not failed
         # Only `previous_spec` follows the rotation of secrets.
@@ -48,6 +51,14 @@ def rollback_target(service: Service, spec: ServiceSpec) -> ServiceSpec:
     elif previous is None or not update.is_trying_spec(service):
         return service.spec
     return replace(previous, mode=spec.mode)
+
+
+def _is_switched_on_again(service: Service, spec: ServiceSpec, proven: ServiceSpec) -> bool:
+    """Whether `spec` only takes back the constraints with which `service` runs on no node."""
+    off, on, before = (one.task_template for one in (service.spec, spec, proven))
+    if service.update_status is not None or constraints(on) != constraints(before):
+        return False
+    return all(replace(other, placement=on.placement) == on for other in (off, before))
 
 
 def with_way_back(context: ServiceContext, view: View) -> ServiceContext:

@@ -186,18 +186,28 @@ def scale(
         wanted.append((ref, int(text)))
     for ref, count in wanted:
         found = read_for_update(client, ref)
+        stays_paused = _is_paused_at(found, count)
         if not apply_scale_flags(found["Spec"]["Mode"], {"replicas": count}):
             raise CliError(
                 f"{ref} is global and cannot be scaled: it runs one task on each node that matches "
                 "its constraints"
             )
-        _send(client, found, found["Spec"], dry_run)
+        if stays_paused:  # an update that changes nothing would resume it
+            click.echo(f"{ref} has that number already; its update stays paused", err=True)
+        else:
+            _send(client, found, found["Spec"], dry_run)
         if dry_run:
             continue
         click.echo(f"{ref} scaled to {count}")
         changed.append(found["ID"])
     for service_id in changed:
         _wait(client, service_id, {"detach": detach, "quiet": quiet})
+
+
+def _is_paused_at(service: dict[str, Any], replicas: int) -> bool:
+    state = (service.get("UpdateStatus") or {}).get("State")
+    is_same = service["Spec"]["Mode"].get("Replicated") == {"Replicas": replicas}
+    return is_same and state in ("paused", "rollback_paused")
 
 
 def _with_image(flags: dict[str, Any], *, required: bool) -> dict[str, Any]:

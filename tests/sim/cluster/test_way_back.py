@@ -275,3 +275,59 @@ async def test_a_release_during_a_rotation_goes_back_to_the_new_secret(cluster):
     await cluster.attempt("service update --image web:crashes web")
     await cluster.shoal("service rollback web")
     assert [process.read("/run/secrets/key") for process in cluster.running("web")] == ["new"] * 2
+
+
+@pytest.mark.parametrize(("bad_nodes", "target"), [(["w2"], "web:2"), (["w1", "w2"], "web:1")])
+async def test_a_tolerated_failure_leaves_a_release_proven_if_most_replicas_serve(
+    cluster, bad_nodes, target
+):
+    await cluster.shoal(f"{CREATE} --mode global --update-failure-action continue web:1")
+
+    def crash_there(process):
+        if process.image == "web:2" and process.machine.name in bad_nodes:
+            process.exit_after(1, 1)
+
+    cluster.on_start = crash_there
+    await cluster.shoal(f"{UPDATE} --restart-delay 1s --image web:2 web")
+    await cluster.until(lambda: state(cluster) == "completed", 60)
+    completed = stored(cluster)
+    await asyncio.sleep(20)
+    assert stored(cluster).revision == completed.revision
+    await cluster.shoal(f"{UPDATE} --image web:crashes web")
+    assert stored(cluster).previous_spec.task_template.container_spec.image.startswith(target)
+
+
+async def test_scaling_to_the_present_number_leaves_an_update_paused(cluster):
+    await cluster.shoal(f"{CREATE} --replicas 3 web:1")
+    await cluster.attempt("service update --image web:crashes web")
+    paused = stored(cluster).update_status
+    same, other = [await cluster.attempt(f"service scale web={count}") for count in (3, 4)]
+    assert stored(cluster).update_status == paused
+    assert same.exit_code == other.exit_code
+
+
+async def test_a_rollback_switches_a_global_service_off_again(cluster):
+    await cluster.shoal(f"{CREATE} --mode global web:slow")
+    await cluster.shoal("service update --image web:1 web")
+    await cluster.shoal(f"{UPDATE} --constraint-add node.labels.off==1 web")
+    await cluster.until(lambda: not images(cluster), 5)
+    await cluster.shoal("service update --constraint-rm node.labels.off==1 web")
+    await cluster.shoal("service rollback --detach web")
+    await asyncio.sleep(30)
+    assert not images(cluster)
+
+
+async def test_a_removed_label_rolls_no_global_service_back(cluster):
+    rules = "--mode global --update-failure-action rollback --constraint node.labels.app==1"
+    await cluster.shoal("node update --label-add app=1 w1")
+    await cluster.shoal(f"{CREATE} {rules} web:1")
+    await cluster.shoal("node update --label-rm app w1")
+    await cluster.until(lambda: not images(cluster), 5)
+    await cluster.shoal(f"{UPDATE} --update-monitor 1h --image web:2 web")
+    await cluster.shoal("node update --label-add app=1 w1")
+    await asyncio.sleep(10)
+    cluster.running("web")[0].exit(1)  # its successor is not proven for an hour
+    await asyncio.sleep(15)
+    await cluster.shoal("node update --label-rm app w1")
+    await cluster.until(lambda: not images(cluster), 15)
+    assert revisions.current_revision(stored(cluster)).number == 2
