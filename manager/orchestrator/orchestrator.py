@@ -444,9 +444,7 @@ class Orchestrator:
         if isinstance(old, Task) and event.action == "update":
             state, before = task.status.state, old.status.state
             is_overdue = old.status.reason is not task.status.reason in START_FAILED
-            # The status of an update may still quote why the task had no node.
-            has_found_node = bool(old.status.err) and state.has_node and not before.has_node
-            has_news = is_overdue or has_found_node or _runs_differently(old, task)
+            has_news = is_overdue or _fits_differently(old, task) or _runs_differently(old, task)
             if has_news or (task.leaving and not old.leaving):
                 self._dirty[task.service_id] = None
                 self._note(task)
@@ -470,6 +468,11 @@ class Orchestrator:
             self._trackers.pop(task.service_id, None)
         self._dirty[task.service_id] = None
         self._note(task)
+
+
+def _fits_differently(old: Task, task: Task) -> bool:
+    """Whether a task has begun or ceased to lack a node. Proofs and status messages say that."""
+    return is_unassigned(old) and bool(old.status.err) != bool(task.status.err)
 
 
 def _runs_differently(old: Task, task: Task) -> bool:
