@@ -41,7 +41,7 @@ def serves(context: ServiceContext, slot: Slot) -> bool:
 
 
 def awaited_task(context: ServiceContext, slot: Slot) -> Task | None:
-    """Return the task on which it depends that `slot` comes to serve, or None if it is absent."""
+    """Return the task that `slot`, which does not serve, is waiting for; None if it is absent."""
     if lost := node_waits.long_awaited_task(context, slot):
         # It is worth so long a wait only if it can then run beside another replica.
         return lost if lost.slot and context.capacity(lost.slot) > 1 else None
@@ -60,8 +60,8 @@ def _is_coming(context: ServiceContext, slot: Slot, task: Task) -> bool:
         may_stay = node is not None and node.status.reached_by and not eviction_time(context, node)
         return bool(task.slot) and not may_stay
     if status.state is TaskState.RUNNING:
-        is_silent = task.node_id in context.silent_nodes()
-        return node_waits.is_restarting(task) or (is_silent and is_serving(task, node))
+        # One that seems to serve is on a silent node.
+        return node_waits.is_restarting(task) or is_serving(task, node)
     is_late = (task.start_after or task.created_at) + restart.progress_limit(task) <= context.now
     if is_late or status.reason in START_FAILED:
         return False

@@ -89,9 +89,9 @@ def with_earlier_proof(context: ServiceContext, task_plan: TaskPlan) -> Service:
 def without_refuted_proof(context: ServiceContext, task_plan: TaskPlan) -> Service:
     """Return the service without its mark, if a task has failed while it was being watched."""
     service = context.service
-    if not revisions.is_proven(service):
+    proven_at = revisions.current_revision(service).proven_at
+    if proven_at is None:
         return service
-    proven_at = revisions.current_revision(service).proven_at or context.now
     watched_until = proven_at + update.rules_of(service).monitor
     failed = [
         task
@@ -124,14 +124,14 @@ def _has_served(
 ) -> bool:
     """Whether `task` shows that `spec` works. After a crash, it has to outlast the watch."""
     service, state = context.service, task.status.state
-    if state < TaskState.RUNNING or not matches_spec(task, service, spec):
+    if not matches_spec(task, service, spec):
         return False
     if state is TaskState.COMPLETE:
         return not _has_crashed(service, task)
     if state is TaskState.SHUTDOWN:
         return spec is not service.spec and task_watch.has_kept_running(task)
     node = context.node(task.node_id)
-    if node is None or not is_serving(task, node) or not meets_constraints(spec, node):
+    if node is None or not meets_constraints(spec, node) or not is_serving(task, node):
         return False
     crashed = (other for other in slot.tasks if _has_crashed(service, other))
     if not any(matches_spec(other, service, spec) for other in crashed):

@@ -34,7 +34,7 @@ from manager.orchestrator.reconcile_state import (
     is_on_down_node,
     presumed_stop_time,
 )
-from manager.queries.nodes import unmet_constraints
+from manager.queries.nodes import may_send_requests, unmet_constraints
 from manager.specs import defaults
 
 # No event says that a silent node is back, or that a task has found no node.
@@ -56,7 +56,7 @@ class StopGate:
         self._task_plan = task_plan
         self._motive = motive
         self._is_rollback = motive is Motive.UPDATE and update.is_rollback(context.service)
-        self._stopping: dict[SlotKey, Motive] = {}
+        self._stopping: set[SlotKey] = set()
 
     def obstacle(self, slot: Slot) -> Cause:
         """Return why the old task of `slot` has to stay, or NO_CAUSE."""
@@ -73,9 +73,9 @@ class StopGate:
             self._task_plan.needs_full_pass = True  # any slot may end the wait
         return cause
 
-    def record_stop(self, slot: Slot, motive: Motive | None = None) -> None:
+    def record_stop(self, slot: Slot) -> None:
         """Count `slot` as stopped, although the plan may not show that yet."""
-        self._stopping[slot.key] = motive or self._motive
+        self._stopping.add(slot.key)
 
     def has_other_replica(self, slot: Slot) -> bool:
         """Whether another slot serves."""
@@ -128,7 +128,7 @@ class StopGate:
         if not serves(context, last) or self._replaces_all_at_once():
             return NO_CAUSE
         for key, slot in self._task_plan.slots().items():
-            if key == last.key or self._stopping.get(key) is Motive.REMOVE:
+            if key == last.key or (key in self._stopping and self._motive is Motive.REMOVE):
                 continue
             if key in self._stopping or self._is_refilled(slot):
                 return _start_cause(context, slot.latest_task)
@@ -140,7 +140,7 @@ class StopGate:
     def _is_refilled(self, slot: Slot) -> bool:
         """Whether another loop has emptied `slot`, so that this pass gives it a task."""
         context, last = self._context, slot.latest_task
-        if not last.slot or slot.active or last.desired_state is not TaskState.SHUTDOWN:
+        if slot.active or last.desired_state is not TaskState.SHUTDOWN:
             return False
         if restart.has_exhausted_restarts(context, slot):
             return False
@@ -179,20 +179,14 @@ class StopGate:
             return False  # its old task is probably broken, so a bystander is no reason to keep it
         if self._motive is Motive.MOVE and _may_get_successor(context, node_id):
             return True
-        return any(_may_send_requests(context, node_id, task) for task in slot.active)
+        networks = context.silent_nodes()[node_id]
+        return any(may_send_requests(networks, task) for task in slot.active)
 
 
 def _may_take_long(context: ServiceContext, slot: Slot) -> bool:
     """Whether `slot` is coming only after a node's silence or a long loss grace has ended."""
     is_silent = any(task.node_id in context.silent_nodes() for task in slot.active)
     return is_silent or node_waits.long_awaited_task(context, slot) is not None
-
-
-def _may_send_requests(context: ServiceContext, node_id: str, task: Task) -> bool:
-    networks = context.silent_nodes()[node_id]
-    return any(port.publish_mode != "host" for port in task.ports) or any(
-        attachment.network_id in networks for attachment in task.networks_attachments
-    )
 
 
 def _may_get_successor(context: ServiceContext, node_id: str) -> bool:

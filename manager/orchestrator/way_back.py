@@ -66,7 +66,7 @@ def with_way_back(context: ServiceContext, view: View) -> ServiceContext:
     find = with_previous_spec if context.holds_spec else before_update
     earlier = find(context.service, view)
     if earlier is None:
-        return dataclasses.replace(context, before=None) if context.before else context
+        return dataclasses.replace(context, before=None)
     before = dataclasses.replace(context, service=earlier, before=None)
     return dataclasses.replace(context, before=before)
 

@@ -69,7 +69,7 @@ UNPROVEN = {
     "one has both": ([[task(image="0"), SERVES]], {}),
     "it fails its check": ([task("n1", "running", Reason.FAILING_CHECK)], {}),
     "none has a node": ([unplaced()], {}),
-    "its node was removed": ([task("removed")], {}),
+    "its node was removed": ([task("removed")], {"constraints": ["node.role==worker"]}),
     "it runs where it must not": ([SERVES], {"constraints": ["node.hostname==n2"]}),
     "it was stopped": ([past(ran_s=60)], {}),
     "it has just started after a crash": ([[CRASHED, task(age=1)]], {}),
@@ -99,7 +99,8 @@ def test_a_revision_is_not_proven(case):
 
 
 def test_the_end_of_the_watch_after_a_crash_gets_a_pass():
-    assert prove([[CRASHED, task(age=1)]], {})[1].wake_at == ago(-4)
+    slots = [[CRASHED, task(age=1)], [CRASHED, SERVES]]
+    assert prove(slots, {"state": "completed"})[1].wake_at == ago(-4)
 
 
 def test_a_proof_keeps_its_time():

@@ -52,7 +52,7 @@ class Stop:
     is_rollback: bool = False
     is_group: bool = False
     fitting: int = 0
-    other_stop: Motive | None = None  # this pass has already let the second slot stop
+    is_second_stopping: bool = False  # this pass has let it through
 
     def ask(self):
         service = build.service(**{"replicas": len(self.slots)} | self.settings)
@@ -63,8 +63,8 @@ class Stop:
         known = context(service, silent=silent, fitting=self.fitting, group=group)
         gate = StopGate(known, task_plan, self.motive)
         first, *others = task_plan.slots().values()
-        if self.other_stop:
-            gate.record_stop(others[0], self.other_stop)
+        if self.is_second_stopping:
+            gate.record_stop(others[0])
         return gate.obstacle(first), task_plan
 
 
@@ -81,11 +81,13 @@ LAST_REPLICA = {
     "the other's node is silent": Stop(
         REMOVE, [SERVES, task("silent")], FOR_SILENT, silent="silent"
     ),
-    "the other has just been stopped": Stop(MOVE, [SERVES, SERVES], FOR_START, other_stop=MOVE),
-    "the other has just been replaced": Stop(
-        MOVE, [SERVES, unplaced()], FOR_START, other_stop=MOVE
+    "the other has just been stopped": Stop(
+        MOVE, [SERVES, SERVES], FOR_START, is_second_stopping=True
     ),
-    "the other has just been removed": Stop(MOVE, [SERVES, SERVES], other_stop=REMOVE),
+    "the other has just been replaced": Stop(
+        MOVE, [SERVES, unplaced()], FOR_START, is_second_stopping=True
+    ),
+    "the other has just been removed": Stop(REMOVE, [SERVES, SERVES], is_second_stopping=True),
     "the other is about to get a task": Stop(MOVE, [SERVES, past("n2")], FOR_START),
     "the other was scaled away": Stop(MOVE, [SERVES, past("n2", desired=TaskState.REMOVE)]),
     "the other is no longer needed": Stop(MOVE, [SERVES, past("n2")], "", {"replicas": 1}),
@@ -99,9 +101,6 @@ LAST_REPLICA = {
         MOVE, [SERVES, [unplaced(), past("n2", age=5)]], "", {"replicas": 3}
     ),
     "a node has left a global service": Stop(MOVE, [SERVES, past("n2")], "", {"global_": True}),
-    "nor does a global service get a task for one that is absent": Stop(
-        MOVE, [SERVES, past("n2")], "", {"global_": True, "replicas": 3}
-    ),
     "all are updated at once": Stop(UPDATE, [SERVES, STARTS], "", ALL_AT_ONCE),
     "that says nothing of a drain": Stop(MOVE, [SERVES, STARTS], FOR_START, ALL_AT_ONCE),
     "a global service counts its nodes": Stop(

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from common.model.extension_labels import VOLUMES
 from common.model.mounts import DriverConfig, Mount, VolumeOptions
+from common.model.secret import Config, ConfigSpec, Secret, SecretSpec
 from common.model.service import ReplicatedService, ServiceMode
 from common.model.task import ConfigReference, ContainerSpec, Placement, SecretReference
 from manager.orchestrator import way_back
@@ -145,6 +146,8 @@ def test_the_rollback_of_a_stack_starts_no_task_of_the_release_that_it_leaves(vi
     ("settings", "missing"),
     [
         ({"networks": ["back", "host"]}, ""),
+        ({"secrets": (SecretReference(secret_id="key", secret_name="key"),)}, ""),
+        ({"configs": (ConfigReference(config_id="site", config_name="site"),)}, ""),
         ({"networks": ["gone"]}, "network gone"),
         ({"secrets": (SecretReference(secret_id="gone", secret_name="key"),)}, "secret key"),
         ({"configs": (ConfigReference(config_id="gone", config_name="site"),)}, "config site"),
@@ -152,6 +155,8 @@ def test_the_rollback_of_a_stack_starts_no_task_of_the_release_that_it_leaves(vi
 )
 def test_a_spec_is_not_used_if_a_part_of_it_is_gone(view, settings, missing):
     view.put(build.network(id="back"))
+    view.put(Secret(id="key", spec=SecretSpec(name="key")))
+    view.put(Config(id="site", spec=ConfigSpec(name="site")))
     if "networks" not in settings:
         settings = {"container_spec": ContainerSpec(**settings)}
     service = released("1+", "2", **settings)
@@ -163,6 +168,10 @@ def test_so_are_the_networks_of_old_clients(view):
     spec = build.service(networks=["gone"]).spec
     old = replace(with_template(spec, networks=()), networks=spec.task_template.networks)
     assert way_back.removed_part(view, old) == "network gone"
+
+
+def test_a_spec_without_a_container_lacks_nothing(view):
+    assert not way_back.removed_part(view, with_template(build.service().spec, container_spec=None))
 
 
 VOLUME = Mount(type="volume", source="data", target="/data")
@@ -179,6 +188,7 @@ FILES = {
     "they share a volume": (VOLUME, TOGETHER, {}, False),
     "or a directory": (BIND, TOGETHER, {}, False),
     "the other has just lost its task": (VOLUME, [task("n1"), past("n1", image="1")], {}, False),
+    "it has lost it elsewhere": (VOLUME, [task("n1"), past("n2", image="1")], {}, True),
     "the other has no node": (VOLUME, [task("n1"), unplaced(image="1")], {}, False),
     "the other has moved": (VOLUME, [task("n1"), [APART[1], past("n1", age=9)]], {}, True),
     "each has its own": (OWN, TOGETHER, {}, True),
