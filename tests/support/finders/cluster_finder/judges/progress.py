@@ -60,6 +60,8 @@ def _has_to_succeed(history: History, command: Command) -> bool:
         return False
     if history.faults_within(end.began_s - AFTERMATH_S, end.at_s):
         return False
+    if any(history.spec(service, before.at_s) is None for service in request.releases):
+        return False  # nothing shows yet whether that service fits
     named = [spec for spec in history.servers(before.at_s) if request.names(spec.service)]
     specs = [spec for spec in history.specs if end.began_s <= spec.since_s <= end.at_s]
     is_good = all(map(is_sound, specs)) and all(map(is_sound_release, request.releases.values()))
