@@ -23,9 +23,14 @@ UNREACHED = (502, 504)
 
 def is_under_way(view: View, on_trial: Collection[str]) -> bool:
     """Whether a front of the services with these ids, or one between them, has yet to change."""
+    return any(_has_yet_to_change(view, other) for other in followers(view, on_trial))
+
+
+def followers(view: View, on_trial: Collection[str]) -> list[Service]:
+    """Return the fronts of the services with these ids, and the other services between them."""
     services = filter(None, (view.get(Service, id) for id in on_trial))
-    followers = (other for service in services for other in fronts.followers(view, service))
-    return any(_has_yet_to_change(view, other) for other in followers if other.id not in on_trial)
+    found = (other for service in services for other in fronts.followers(view, service))
+    return [other for other in found if other.id not in on_trial]
 
 
 def _has_yet_to_change(view: View, service: Service) -> bool:

@@ -295,20 +295,17 @@ class _StackCheck:
                 closing = self._connections.close_kept(pages, trials.service_ids, watches=True)
                 step = proof.note_closing(has_closed=await closing)
             if step is Step.END:
-                if not (failed and proof.reached):  # the tasks are tried again, or all given up
-                    self._note_gaps(trials, proof.reached, is_seen=seen.is_complete)
+                self._note_gaps(proof, is_seen=seen.is_complete)
                 return failed
 
-    def _note_gaps(self, trials: _Trials, reached: Collection[str], *, is_seen: bool) -> None:
+    def _note_gaps(self, proof: Proof, *, is_seen: bool) -> None:
         view = self._store.view()
         gaps = self._monitor.front_gaps
         for id in [id for id in gaps if view.get(Task, id) is None]:
             del gaps[id]
-        for id, trial in trials.by_new_task.items():
-            if id in reached:
-                gaps[id] = ""
-            else:
-                gaps.setdefault(id, front_proofs.describe_gap(view, trial.new, is_seen=is_seen))
+        gaps |= dict.fromkeys(proof.reached, "")
+        for task in proof.missed():
+            gaps.setdefault(task.id, front_proofs.describe_gap(view, task, is_seen=is_seen))
 
     async def _ask_old_tasks(
         self, pages: Sequence[RouteStatus], trials: _Trials
@@ -378,7 +375,10 @@ class _StackCheck:
     def _excuse(self, failed: Iterable[RouteStatus], trials: _Trials) -> None:
         """Keep pages from failing the deployment if nothing in it can have broken them."""
         view = self._store.view()
-        steps = (fronts.running_step(view, other) for other in _other_services(view, trials))
+        # These change only after the new tasks have had requests.
+        later = {other.id for other in front_changes.followers(view, trials.service_ids)}
+        others = (other for other in _other_services(view, trials) if other.id not in later)
+        steps = (fronts.running_step(view, other) for other in others)
         if not any(step and step.is_changed and not step.is_one_time for step in steps):
             for page in failed:
                 if page.name in self._failed_before:

@@ -37,6 +37,7 @@ class Proof:
         self._needed = proofs_needed(slots)
         self._probes = 0
         self._is_diverted = False  # the last probe went to a task on standby
+        self._has_fault = False  # it has failed, and not only with such a task
         self._can_reconnect = True
 
     def note(self, receivers: Collection[Task], *, has_failed: bool, is_late: bool) -> Step:
@@ -45,11 +46,11 @@ class Proof:
         ids = {task.id for task in receivers}
         new_ids = ids & self._new.keys()
         self._is_diverted = not self._old_ids.isdisjoint(ids)
-        if has_failed and (new_ids or not self._is_diverted):
+        self._has_fault = has_failed and (bool(new_ids) or not self._is_diverted)
+        if self._has_fault or not self._is_diverted:
             self.reached |= new_ids
+        if self._has_fault:
             return Step.END
-        if not self._is_diverted:
-            self.reached |= new_ids
         limit = _SPARE_PROBES + (0 if is_late else 2 * self._needed)
         if self._probes <= limit and (self._is_diverted or self._misses_new_task(receivers)):
             return Step.RECONNECT if self._can_reconnect or self._is_diverted else Step.PROBE
@@ -59,11 +60,15 @@ class Proof:
         self._can_reconnect = has_closed
         return Step.END if self._is_diverted and not has_closed else Step.PROBE
 
+    def missed(self) -> list[Task]:
+        """Return the new tasks about which the round says nothing. A fault counts against all."""
+        unreached = [task for id, task in self._new.items() if id not in self.reached]
+        return [] if self._has_fault else unreached
+
     def _misses_new_task(self, receivers: Iterable[Task]) -> bool:
         """Whether another replica has answered, and the new one has yet to."""
         asked = {task.service_id for task in receivers}
-        unreached = (task for id, task in self._new.items() if id not in self.reached)
-        return any(task.service_id in asked for task in unreached)
+        return any(task.service_id in asked for task in self.missed())
 
 
 def proofs_needed(slots: int) -> int:

@@ -122,11 +122,12 @@ async def test_a_release_is_judged_when_the_database_is_back(status, kept):
         assert images(cluster) == [kept]
 
 
-@pytest.mark.parametrize("fails_after_s", [0, 4])
-async def test_a_page_that_failed_before_the_switch_leaves_a_release_unverified(fails_after_s):
+@pytest.mark.parametrize(("after_s", "nginx"), [(0, 1), (4, 1), (4, 2)])
+async def test_a_page_that_failed_before_the_switch_leaves_a_release_unverified(after_s, nginx):
     async with shop(Program(http_status=500, boot_s=10)) as cluster:
-        asyncio.get_running_loop().call_later(fails_after_s, set_status, cluster, 500)
-        await release(cluster, 2, "--rollback-on-failure", code=3)
+        cluster.registry.push("nginx:2", NGINX)
+        asyncio.get_running_loop().call_later(after_s, set_status, cluster, 500)
+        assert not gaps(await release(cluster, 2, "--rollback-on-failure", code=3, nginx=nginx))
         assert images(cluster) == ["app:2"]
 
 

@@ -174,7 +174,7 @@ def judge_output(case: Case, command: Command, outcome: Outcome) -> Iterator[str
     is_wrong_address = case.change == "loopback" and case.kind != NGINX  # nginx hides the address
     if is_wrong_address and "127.0.0.1:8000" not in command.output:
         yield "the failure does not say where the program listens"
-    if _keeps_old_task(case) and "not checked" in command.output:
+    if case.start_first and "not checked" in command.output:
         yield "the command says that the release is not checked"
     is_compared = case.change in ("400", "403", "404") and command.exit_code == 1
     if is_compared and "--no-compare" not in command.output:
