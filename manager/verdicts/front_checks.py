@@ -229,19 +229,26 @@ class _StackCheck:
             return front_changes.fails_its_check(self._store.view(), trials.fronts)
 
         if fails():
-            await self._use_new_while(fails, _SILENCE_S)
+            await self._use_new_while(trials, fails, _SILENCE_S)
             self._front_failures += is_unreached and fails()
         elif is_unreached:  # as after a change of the port, which the old front cannot follow
             await self._use_new_while(
+                trials,
                 lambda: front_changes.awaits_health(self._store.view(), trials.fronts),
                 http_probe.WARM_UP_S,
             )
 
-    async def _use_new_while(self, condition: Callable[[], bool], limit_s: float) -> None:
+    async def _use_new_while(
+        self, trials: _Trials, condition: Callable[[], bool], limit_s: float
+    ) -> None:
         deadline = loop_time() + limit_s
+        pages = self._pages(trials)
         while condition() and loop_time() < deadline:
             await self._write(_use_new)
             await asyncio.sleep(_SWITCH_S)
+            if pages:  # once: the new front's checks have left it a connection to an old task
+                await self._connections.close_kept(pages, trials.service_ids, watches=False)
+                pages = []
 
     async def _ask_new_tasks(self, trials: _Trials) -> list[RouteStatus]:
         """Return the pages that fail.

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import dataclasses
 import itertools
 import json
 
@@ -372,6 +373,25 @@ async def test_app_and_front_move_to_a_new_port_together(monkeypatch, replicas, 
         assert images(cluster) == ["app:2"] * replicas
         assert only_process(cluster, "shop_nginx").image == "nginx:2"
         assert sum(outages) < 6  # it took that long when the front waited for the whole update
+
+
+async def test_a_new_front_that_keeps_its_connection_gets_to_the_task_that_it_needs(monkeypatch):
+    def status(process, plain_status=Process.http_status.fget):
+        """Each front asks for paths that only the tasks of its own release have."""
+        found = plain_status(process)
+        return 404 if process.kept and process.kept.image[-1] != process.image[-1] else found
+
+    def ask_often(front):
+        if front.is_running:
+            status(front)
+            asyncio.get_running_loop().call_later(STEP_S, ask_often, front)
+
+    async with shop(Program(), front=CADDY) as cluster:
+        cluster.registry.push("nginx:2", dataclasses.replace(CADDY, on_start=ask_often))
+        monkeypatch.setattr(Process, "http_status", property(status))
+        await release(cluster, 2, nginx=2)
+        assert images(cluster) == ["app:2"]
+        assert only_process(cluster, "shop_nginx").image == "nginx:2"
 
 
 async def test_a_worker_gets_no_release_that_its_front_rejects():
