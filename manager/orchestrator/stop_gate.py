@@ -154,10 +154,9 @@ class StopGate:
         if self._motive is not Motive.UPDATE:
             return False
         service = self._context.service
-        count = defaults.replicas(service.spec)
-        if service.spec.mode.global_ is not None:
-            count = sum(bool(slot.active) for slot in self._task_plan.slots().values())
-        return not 0 < update.parallelism(service) < count
+        # Global services have more slots than replicas, and so have those whose scaling waits.
+        filled = sum(bool(slot.active) for slot in self._task_plan.slots().values())
+        return not 0 < update.parallelism(service) < max(filled, defaults.replicas(service.spec))
 
     def _awaited_node(self, slot: Slot) -> Cause:
         """Return the wait for a node on which the successor of `slot` would depend."""

@@ -11,6 +11,7 @@ import random
 from msgspec.structs import replace
 
 from common.ids import IdGenerator
+from common.model.extension_labels import LOSS_GRACE
 from common.model.node import Availability, Node, NodeState
 from common.model.service import ReplicatedService, Service, ServiceMode, UpdateConfig, UpdateStatus
 from common.model.task import Task, TaskState
@@ -32,6 +33,8 @@ CONDITIONS = ("serving", *COMING, *ABSENT)
 UPDATES = ("update", "update 2", "update all", "rollback", "rebalance")
 MOVES = ("drain", "drain all", "unlabel", "unlabel all")
 SCALINGS = ("scale", "scale numbered")
+# In "mid-update", an earlier update is under way, and has reached the first slot.
+SETTINGS = ("long grace", "mid-update")
 _STATUS = {
     "starting": (TaskState.STARTING, Reason.NONE),
     "crashed": (TaskState.FAILED, Reason.CRASHED),
@@ -50,6 +53,7 @@ class Case:
     is_global: bool
     is_proven: bool  # whether the spec before the operation is
     has_silent_bystander: bool
+    setting: str = ""  # one of SETTINGS
 
     @property
     def parallelism(self):
@@ -77,6 +81,12 @@ def cases(operation, count):
         yield Case(operation, slots, order, is_global, is_proven, bystander)
 
 
+def cases_in_setting(operation, count, setting):
+    for case in cases(operation, count):
+        if case.is_proven and not case.has_silent_bystander:
+            yield dataclasses.replace(case, setting=setting)
+
+
 class SmallCluster:
     """The cluster of a case, just after its operation. New tasks are prepared, but never run."""
 
@@ -94,6 +104,8 @@ class SmallCluster:
         )
         self._enforcer = ConstraintEnforcer()
         self._write(self._create, NOW - 3600 * SECOND)
+        if case.setting == "mid-update":
+            self._write(self._begin_earlier_update, NOW - 45 * SECOND)
         for age in (40, 20, 10):
             self._write(lambda tx, age=age: self._add_tasks(tx, age), NOW - age * SECOND)
         self._write(self._operate, NOW)
@@ -135,6 +147,7 @@ class SmallCluster:
             ports=[build.port(80, 8080)],
             update=config,
             rollback=config,
+            labels={LOSS_GRACE: "1h"} if case.setting == "long grace" else {},
         )
         if case.operation == "scale numbered":
             service = replace(
@@ -150,6 +163,13 @@ class SmallCluster:
                 node = replace(node, status=replace(node.status, state=NodeState.DOWN, **times))
             tx.put(node)
 
+    def _begin_earlier_update(self, tx):
+        [service] = tx.find(Service)
+        spec = _with_container(service.spec, image="earlier")
+        changed = revisions.with_new_revision(service, spec, "update", tx.now)
+        status = UpdateStatus(state="updating", started_at=tx.now)
+        tx.put(replace(changed, previous_spec=service.spec, update_status=status))
+
     def _add_tasks(self, tx, age):
         [service] = tx.find(Service)
         for number, condition in enumerate(self.case.slots, 1):
@@ -157,8 +177,10 @@ class SmallCluster:
             is_history = age > 10
             if is_history and condition != "crash loop":
                 continue
+            spec = service.previous_spec if number > 1 else None
             task = build.task(
                 service,
+                spec=(spec or service.spec).task_template,
                 id=f"old-{number}-{age}",
                 slot=0 if self.case.is_global else number,
                 node="" if condition == "no node" and not self.case.is_global else f"n{number}",
@@ -187,7 +209,8 @@ class SmallCluster:
             changed = revisions.with_new_revision(service, spec, "update", tx.now)
             back = UpdateStatus(state="rollback_started", started_at=tx.now)
             status = back if operation == "rollback" else None
-            tx.put(replace(changed, previous_spec=service.spec, update_status=status))
+            previous = service.previous_spec or service.spec
+            tx.put(replace(changed, previous_spec=previous, update_status=status))
 
     def _prepare(self, tx):
         for task in tx.find(Task):

@@ -9,12 +9,26 @@ from tests.unit.manager.orchestrator.small_clusters import (
     COMING,
     MOVES,
     SCALINGS,
+    SETTINGS,
     UPDATES,
     SmallCluster,
     cases,
+    cases_in_setting,
 )
 
 PASSES = 3  # one to begin, one to stop what was prepared, and one that must find nothing more
+
+
+def is_long_down(case):
+    return case.setting == "long grace" and "down" in case.slots
+
+
+def is_behind_update(case):
+    is_move = case.operation in ("unlabel", "unlabel all", "rebalance")
+    return is_move and case.setting == "mid-update"
+
+
+_BEHIND_UPDATE = {"labels and rebalancing count only after an update's end": is_behind_update}
 
 # Invariant -> reason -> the cases in which it need not hold
 EXCEPTIONS = {
@@ -25,7 +39,12 @@ EXCEPTIONS = {
         "the last replica of a release that is rolled back may be broken": (
             lambda case: case.operation == "rollback" and "silent" in case.slots
         ),
+        "so a rollback does not wait out a long grace either": (
+            lambda case: case.operation == "rollback" and is_long_down(case)
+        ),
     },
+    "progress": _BEHIND_UPDATE,
+    "named waits": _BEHIND_UPDATE,
     "idle slots first": {
         "peers know the slots by their numbers": lambda case: case.operation == "scale numbered",
     },
@@ -113,13 +132,25 @@ def names_its_wait(cluster):
     return is_left_out or cluster.service.update_status.reason in NODE_WAITS
 
 
-@pytest.mark.parametrize("count", [2, pytest.param(3, marks=pytest.mark.release_check)])
-@pytest.mark.parametrize("operation", [*UPDATES, *MOVES, *SCALINGS])
-def test_each_small_cluster_keeps_the_invariants(operation, count):
+def check(found):
     broken = [
         f"{name}: {case}"
-        for case in cases(operation, count)
+        for case in found
         for name in broken_invariants(case)
         if not any(applies(case) for applies in EXCEPTIONS.get(name, {}).values())
     ]
     assert not broken, "\n".join([f"{len(broken)} cases:", *broken[:10]])
+
+
+@pytest.mark.parametrize("count", [2, pytest.param(3, marks=pytest.mark.release_check)])
+@pytest.mark.parametrize("operation", [*UPDATES, *MOVES, *SCALINGS])
+def test_each_small_cluster_keeps_the_invariants(operation, count):
+    check(cases(operation, count))
+
+
+@pytest.mark.release_check
+@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize("setting", SETTINGS)
+@pytest.mark.parametrize("operation", [*UPDATES, *MOVES, *SCALINGS])
+def test_they_hold_with_a_long_grace_and_in_the_middle_of_an_update(operation, setting, count):
+    check(cases_in_setting(operation, count, setting))

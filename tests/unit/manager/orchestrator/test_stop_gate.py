@@ -106,7 +106,8 @@ LAST_REPLICA = {
     "a global service counts its nodes": Stop(
         UPDATE, [SERVES, STARTS], "waits until replica n2 runs", {"global_": True}
     ),
-    "a batch covers all that a scaling leaves": Stop(UPDATE, [SERVES, STARTS], "", {"replicas": 1}),
+    "a scaling has not ended yet": Stop(UPDATE, [SERVES, STARTS], FOR_START, {"replicas": 1}),
+    "a slot without a task does not widen the batch": Stop(UPDATE, [SERVES, past("n2")], FOR_START),
     "a global task reboots": Stop(
         UPDATE, [SERVES, REBOOTS], "waits for replica n2, which node n2", {"global_": True}
     ),
