@@ -331,3 +331,17 @@ async def test_a_removed_label_rolls_no_global_service_back(cluster):
     await cluster.shoal("node update --label-rm app w1")
     await cluster.until(lambda: not images(cluster), 15)
     assert revisions.current_revision(stored(cluster)).number == 2
+
+
+async def test_a_start_continues_the_old_task_and_not_the_attempt_beside_it(cluster):
+    deploy = "{update_config: {order: start-first}}"
+    cluster.write({"compose.yaml": f"services: {{web: {{image: 'web:1', deploy: {deploy}}}}}"})
+    await cluster.shoal("stack deploy shop")
+    [old] = cluster.running()
+    away = f"--constraint-add node.hostname!={old.machine.name}"
+    await cluster.shoal(f"{UPDATE} {away} --image web:unhealthy shop_web")
+    await asyncio.sleep(3)
+    await cluster.shoal("stack stop shop")
+    await cluster.shoal("stack start --detach shop")
+    await asyncio.sleep(3)
+    assert [one.machine for one in cluster.running() if one.image == "web:1"] == [old.machine]
