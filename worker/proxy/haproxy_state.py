@@ -402,13 +402,12 @@ def certificate_file_name(host: str) -> str:
 
 def added_servers(old: HAProxyState, new: HAProxyState) -> list[str]:
     """Return BACKEND/SERVER of the servers that only `new` has."""
-    return [
-        f"{backend}/{server}"
-        for backend, servers in new.servers.items()
-        if servers != (had := old.servers.get(backend, ()))
-        for server in servers
-        if server not in had
-    ]
+    added: list[str] = []
+    for backend, servers in new.servers.items():
+        if servers != old.servers.get(backend, ()):
+            had = set(old.servers.get(backend, ()))
+            added += (f"{backend}/{server}" for server in servers if server not in had)
+    return added
 
 
 def commands_for_update(
