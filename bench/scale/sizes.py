@@ -53,7 +53,7 @@ SIZES = {
     **_tenfold("chain", 10),
     # The limits of the role `deploy`
     "largest-service": Size(services=106, has_largest_service=True),
-    "largest-stack": Size(services=500, replicas=1500),
+    "largest-stack": Size(services=500, replicas=1500, workers=6),
 }
 
 

@@ -143,7 +143,7 @@ async def measure(size: Size) -> dict[str, Measured]:
                 await operate(operations)
             leader = usages.pop(LEADER)
             found[name] = Measured(leader, max((one.cpu_s for one in usages.values()), default=0))
-            await cluster.settle(deadline_s=30)
+            await cluster.settle(deadline_s=6 if size.crashing else 30)  # crashes never end
     return found
 
 
