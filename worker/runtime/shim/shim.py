@@ -372,8 +372,16 @@ class Shim:
             raise OperationError(f"exec {name} is not running")
         if process.pidfd < 0:
             return {}  # the container has ended, and its runtime is deleting it
-        with contextlib.suppress(ProcessLookupError):
+        try:
             signal.pidfd_send_signal(process.pidfd, request["signal"])
+        except ProcessLookupError:
+            pass
+        except PermissionError:
+            if name or request["signal"] != signal.SIGKILL:
+                raise
+            # No security profile can refuse `cgroup.kill`. It is not the first choice, because
+            # some kernels then also kill each process that is later cloned into that cgroup.
+            self._supervisor.kill_all(container)
         return {}
 
     def op_attach(self, request: dict[str, Any], fds: list[int]) -> dict[str, Any]:

@@ -84,3 +84,25 @@ def test_a_followed_log_does_not_disconnect_a_busy_daemon() -> None:
         link._flush()
         Shim._after_turn(shim)
     assert {call.args[1]["container"] for call in send.call_args_list} == {"loud", "quiet"}
+
+
+@pytest.mark.parametrize(
+    ("asked", "is_refused", "kills_all"),
+    [
+        ({"signal": signal.SIGKILL}, True, True),
+        ({"signal": signal.SIGKILL}, False, False),
+        ({"signal": signal.SIGTERM}, True, False),
+        ({"signal": signal.SIGKILL, "exec": "e"}, True, False),
+    ],
+)
+def test_only_a_containers_refused_sigkill_goes_to_its_cgroup(asked, is_refused, kills_all) -> None:
+    shim, container = Mock(), Container("c", "/missing", Mock())
+    container.process, container.execs["e"] = Process(1, 8), Process(2, 9)
+    shim._running.return_value = container
+    fails = is_refused and not kills_all
+    with (
+        patch("signal.pidfd_send_signal", side_effect=PermissionError if is_refused else None),
+        pytest.raises(PermissionError) if fails else contextlib.nullcontext(),
+    ):
+        Shim.op_signal(shim, {"container": "c"} | asked, [])
+    assert shim._supervisor.kill_all.called == kills_all
