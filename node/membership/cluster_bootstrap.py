@@ -10,7 +10,7 @@ from common.config import DaemonConfig
 from common.errors import Invalid
 from common.ids import IdGenerator
 from common.model.cluster import USUAL_RAFT, Cluster, EncryptionConfig, RootCA
-from common.model.node import Availability, Node, NodeSpec, Role
+from common.model.node import Availability, Node, NodeDescription, NodeSpec, Role
 from common.protocol.dispatcher import ManagerAddress
 from manager.api.cluster import merge_raft_settings, normalize_cluster_spec, validate_cluster_spec
 from manager.raft.keyring import new_unlock_key
@@ -93,8 +93,16 @@ def initial_cluster(
     )
 
 
-def initial_node(asked: InitRequest, state: NodeIdentity, now: dt.datetime) -> Node:
+def initial_node(
+    asked: InitRequest, state: NodeIdentity, interfaces: Sequence[Interface], now: dt.datetime
+) -> Node:
     spec = NodeSpec(role=Role.MANAGER, availability=parse_availability(asked.availability))
+    # `swarm init` names the other addresses at once, before the agent has described the node.
+    addresses = (address for one in interfaces if one.is_external for address in one.addresses)
     return Node(
-        id=state.node_id, spec=spec, role=Role.MANAGER, certificate_issued_at=now.isoformat()
+        description=NodeDescription(addresses4=tuple(addresses)),
+        id=state.node_id,
+        spec=spec,
+        role=Role.MANAGER,
+        certificate_issued_at=now.isoformat(),
     )

@@ -2,6 +2,7 @@
 
 import logging
 import socket
+from collections.abc import Sequence
 from functools import partial
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
@@ -11,7 +12,7 @@ from common.waiting import at_most
 from manager.manager import create_raft_log
 from manager.raft.keyring import key_wrapper_for
 from manager.raft.message import Member as RaftMember
-from node.host.address import machine_interfaces
+from node.host.address import Interface, machine_interfaces
 from node.membership.addresses.address_selection import (
     bind_for_new_member,
     bind_in_thread,
@@ -43,7 +44,7 @@ async def create_cluster(swarm: Swarm, asked: InitRequest) -> str:
         await read_in_thread(check_vxlan_port_free, asked.data_path_port or config.data_path_port)
         bound = await bind_in_thread(partial(bind_for_new_member, state.listen, config))
         try:
-            await _create(swarm, asked, state, bound)
+            await _create(swarm, asked, state, interfaces, bound)
         except BaseException:
             await swarm.end_membership()
             bound.close()  # not before, because the cluster listener may still wait for it
@@ -52,7 +53,11 @@ async def create_cluster(swarm: Swarm, asked: InitRequest) -> str:
 
 
 async def _create(
-    swarm: Swarm, asked: InitRequest, state: NodeIdentity, bound: socket.socket
+    swarm: Swarm,
+    asked: InitRequest,
+    state: NodeIdentity,
+    interfaces: Sequence[Interface],
+    bound: socket.socket,
 ) -> None:
     files = swarm.deps.files
     credentials, root = await bootstrap_certificates(
@@ -72,7 +77,7 @@ async def _create(
     await member.listen(MANAGER, bound)
     swarm.run(member)
     cluster = initial_cluster(asked, state, root, swarm.deps.config, key)
-    node = initial_node(asked, state, swarm.deps.clock.now())
+    node = initial_node(asked, state, interfaces, swarm.deps.clock.now())
     try:
         await swarm.wait_while_member(member.create_cluster(cluster, node))
     except TimeoutError as error:
