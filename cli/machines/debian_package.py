@@ -1,7 +1,9 @@
 """Gets the Debian package for machines: from the user, or built from this command's own code."""
 
+import importlib.util
 import io
 import os
+import shlex
 import subprocess
 import sys
 import tarfile
@@ -101,6 +103,12 @@ def can_build() -> bool:
 
 def build(arch: str, code: Path = CODE) -> DebianPackage:
     """Build the package of `code`. pip downloads its pinned dependencies. Raises CliError."""
+    if importlib.util.find_spec("pip") is None:
+        raise CliError(
+            f"building the package needs pip, which {sys.executable} lacks; run: "
+            f"{shlex.quote(sys.executable)} -m ensurepip. For Debian's own Python: sudo apt "
+            "install python3-pip. To use a built package, give --package."
+        )
     with tempfile.TemporaryDirectory(prefix="shoal-") as directory:
         _run_builder(code, "--fast", "--arch", arch, "--output", directory)
         return parse(next(Path(directory).glob("*.deb")).read_bytes())

@@ -4,7 +4,9 @@ import functools
 import importlib.metadata
 import io
 import json
+import shlex
 import subprocess
+import sys
 import tarfile
 import tempfile
 import urllib.parse
@@ -98,11 +100,15 @@ def find_clone() -> Path | None:
 
 def build_command(release: str, arch: str) -> str:
     """Return the command that builds a package in a clone, and leaves its files as they are."""
+    # The Makefiles demand a Python that can run a node, which a Mac lacks.
+    has_make = sys.platform == "linux"
+    builder = f"{shlex.quote(sys.executable)} -m package.build_deb --arch {arch}"
     if release not in COMMITS:
-        return f"make package ARCH={arch}"
+        return f"make package ARCH={arch}" if has_make else builder
     place = f"../shoal-{release}-{arch}"
     checkout = f"git worktree add --detach {place} {COMMITS[release][:8]}"
-    return f"{checkout} && make -C {place} package ARCH={arch}"
+    build = f"make -C {place} package ARCH={arch}" if has_make else f"(cd {place} && {builder})"
+    return f"{checkout} && {build}"
 
 
 def _git(clone: Path, *words: str) -> bytes:
