@@ -10,13 +10,15 @@ from ipaddress import IPv4Network, IPv6Network
 
 import msgspec
 
-from common.errors import Conflict
+from common.errors import Conflict, Forbidden
 from common.model.access_control import Caller, includes_stacks
+from common.model.caller_context import non_admin_caller
 from common.model.cluster import Cluster
 from common.model.network import Network
 from common.model.node import Node
 from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
+from common.model.stack import StackSpec
 from common.model.task import ContainerSpec, Placement
 from manager.access.stack_ownership import admin_only_error, object_stack
 from manager.allocator.ipam import DEFAULT_POOL
@@ -30,6 +32,7 @@ from manager.store.change import Event
 from manager.store.view import View
 
 _POOL_PARTS = 32  # a stack may choose subnets for one such part of a pool
+SERVICES_MAX = 500
 _Use = tuple[str, int, int]  # what is counted, the limit for the stack, and one object's amount
 
 
@@ -47,9 +50,23 @@ def enforce(before: View, after: View, events: Iterable[Event], caller: Caller) 
         earlier = _used(before, stack) if over else Counter()
         for (what, most), amount in over.items():
             if amount > earlier[what, most]:
-                asked = f"give stack {stack} {amount:,} {what}"
-                raise admin_only_error(caller, asked, f"use at most {most:,}")
+                raise _too_many(caller, stack, what, amount, most)
     _check_host_ports(before, after, (one for one in changed if isinstance(one, Service)), caller)
+
+
+def check_service_count(view: View, stack: StackSpec) -> None:
+    """Raise now what `enforce` would raise after a rehearsal of each of too many services."""
+    caller, amount = non_admin_caller(), len(stack.services)
+    if caller is None or amount <= SERVICES_MAX or not caller.can_access_stack(stack.name):
+        return
+    if amount > view.count(Service, stack=stack.name):
+        raise _too_many(caller, stack.name, "services", amount, SERVICES_MAX)
+
+
+def _too_many(caller: Caller, stack: str, what: str, amount: int, most: int) -> Forbidden:
+    return admin_only_error(
+        caller, f"give stack {stack} {amount:,} {what}", f"use at most {most:,}"
+    )
 
 
 def _used(view: View, stack: str) -> Counter[tuple[str, int]]:
@@ -88,7 +105,7 @@ def _tasks(view: View, spec: ServiceSpec) -> int:
 
 def _service_usage(view: View, service: Service, tasks: int) -> Iterator[_Use]:
     task, stack = service.spec.task_template, object_stack(view, service)
-    yield "services", 500, 1
+    yield "services", SERVICES_MAX, 1
     for what, most, amount in _lists(service.spec):
         yield f"{what} in service {service.spec.name}", most, amount
     # A global service grows with the cluster, and an address on each node is no mistake.

@@ -210,6 +210,7 @@ class Deployments:
 
     def prepare(self, request: DeploymentRequest) -> Proposal:
         """Prepare the spec of a request. Raises Conflict, and as `Stacks.prepare_spec` does."""
+        quotas.check_service_count(self._store.view(), request.stack)
         legacy_bind_paths.check_binds_keep_data(self._store.view(), request.stack)
         spec = self._prepare_spec(keep_sidecars(self._store.view(), request.stack))
         spec = repeated_specs.with_pinned_versions(self._store.view(), spec)

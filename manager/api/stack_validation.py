@@ -12,7 +12,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from common.compose.stack_labels import PULL_POLICY, PULLED_AT
-from common.errors import NotFound, ShoalError, suppressing_contextmanager
+from common.errors import Forbidden, NotFound, ShoalError, suppressing_contextmanager
 from common.ids import IdGenerator
 from common.model.access_control import ImageAccessUnverified
 from common.model.caller_context import acting_as, non_admin_caller
@@ -21,7 +21,7 @@ from common.model.extension_labels import SOURCES
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.task import Placement
-from manager.access import spec_allow_list
+from manager.access import quotas, spec_allow_list
 from manager.access.authorization import authorize_new_names
 from manager.access.stack_ownership import admin_only_error
 from manager.api.api import Api
@@ -60,6 +60,10 @@ def validate_deployment(
         view = store.view()
     deployments = api.deployments
     spec = asked.stack
+    try:
+        quotas.check_service_count(view, spec)
+    except Forbidden as error:  # a search for further errors would take as long as the rehearsal
+        return Refused(error, [str(error)])
     if non_admin_caller() is not None:
         spec = _with_deployed_images(view, spec)
     try:

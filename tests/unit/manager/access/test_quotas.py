@@ -7,6 +7,8 @@ from common.model.extension_labels import STACK
 from common.model.node import Node, NodeDescription
 from common.model.service import Service
 from common.protocol.local_volumes import ReportedVolume, VolumeReport
+from manager.access import quotas
+from manager.api.stacks import Stacks
 from manager.audit import storage
 from manager.dispatcher.volume_reports import VolumeReports
 from tests.support import build
@@ -102,6 +104,24 @@ async def test_what_an_admin_has_given_can_stay_and_shrink(api):
     for count, status in ((3001, 403), (3000, 200), (2500, 200), (2600, 403)):
         found = await api.update("deploy", "shop_new", lambda s, n=count: s.update(replicas(n)))
         assert found[0] == status, found
+
+
+@pytest.mark.parametrize("query", ["", "?dryRun=1", "?dryRun=1&checkOnly=1"])
+async def test_too_many_services_are_refused_without_a_rehearsal(api, monkeypatch, query):
+    monkeypatch.setattr(quotas, "SERVICES_MAX", 2)
+    monkeypatch.delattr(Stacks, "write_objects")
+    body = {"Stack": {"Name": "shop", "Services": many(9, service)}}
+    _, text = await api.call("deploy", "POST", f"/shoal/stacks/shop/deployments{query}", body)
+    assert "give stack shop 9 services" in text
+
+
+async def test_as_many_services_as_an_admin_has_given_can_be_deployed_again(api, monkeypatch):
+    monkeypatch.setattr(quotas, "SERVICES_MAX", 2)
+    path = "/shoal/stacks/shop/deployments"
+    body = {"Stack": {"Name": "shop", "Services": many(9, service)}}
+    await api.admin("POST", path, body)
+    status, text = await api.call("deploy", "POST", f"{path}?dryRun=1", body)
+    assert status == 200, text
 
 
 async def test_a_request_with_very_many_values_is_not_decoded(api):
