@@ -2,13 +2,15 @@
 
     scale     some cases of `bench.scale`
     whole     some sizes of `bench.scale --whole`: the leader's time for all operations
+    growth    today's `bench.scale --whole` alone: some dimensions have to meet its goals
     store     `bench.store` with 10,000 services
     main-job  starts, updates and lists tasks on three lab machines; needs root
     release   deploys changed lines as `bench.release` does; needs root, haproxy and sshd
 
 Both versions run at once on one core, and so take turns in the kernel's time slices. `scale`,
 `whole` and `store` call the inside of the code, so each version runs its own copy of them. The exit
-code is 1 if the median turn takes more than 1.15 times the CPU time of the release.
+code is 1 if the median turn takes more than 1.15 times the CPU time of the release, or if `growth`
+misses a goal.
 """
 
 import argparse
@@ -48,6 +50,8 @@ SCALE_CASES = {
 }
 WHOLE_SIZES = ("stacks-5", "stacks-50", "volumes-500")
 WHOLE_SINCE = "0.8.0"
+# A release can be so much slower at these sizes that a comparison would hide a new loss.
+GROWTH_SIZES = ("stacks", "volumes", "routes", "chain", "largest-service")
 STORE = """
 import asyncio, time
 from bench import store
@@ -189,6 +193,7 @@ def small_release(code: Path, meet: Meet) -> Figures:
 PARTS: dict[str, list[Measure]] = {
     "scale": [partial(scale, what) for what in SCALE_CASES],
     "whole": [partial(whole, size) for size in WHOLE_SIZES],
+    "growth": [],  # compares nothing
     "store": [store],
     "main-job": [main_job],
     "release": [small_release],
@@ -229,7 +234,7 @@ def _code_with_benchmarks(version: str, directory: Path) -> Path:
     archive = subprocess.check_output([*git, "bench", "lab", "tests/__init__.py", "tests/support"])
     subprocess.run(["tar", "-xC", code], input=archive, check=True)
     if not (code / "bench/scale/whole.py").exists():  # 0.8.0 has none of its own
-        for name in ("__main__.py", "meter.py", "sizes.py", "whole.py"):
+        for name in ("__main__.py", "goals.py", "meter.py", "sizes.py", "whole.py"):
             shutil.copy(release.PRESENT / "bench/scale" / name, code / "bench/scale")
     # Both versions get compiled modules, or one would pay for compiling them at each start.
     for package in code.iterdir():
@@ -281,10 +286,14 @@ def main() -> None:
                 print(line + ("  slower" if row.is_slower else ""), flush=True)
                 if row.is_slower:
                     slower.append(part)
+    growth = [sys.executable, "-m", "bench.scale", "--whole", *GROWTH_SIZES]
+    has_missed = "growth" in args.parts and subprocess.call(growth, cwd=release.PRESENT) != 0
     print(f"load average {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
     if slower:
         parts = ", ".join(dict.fromkeys(slower))
         sys.exit(f"more than {LIMIT} times the CPU time of {args.release}: {parts}")
+    if has_missed:
+        sys.exit("growth misses a goal")
 
 
 if __name__ == "__main__":

@@ -26,6 +26,7 @@ Each measurement runs in its own process, so that none is affected by the memory
 
 `--whole [SIZE]...` measures the whole product instead, at the sizes of a small company and at ten
 times these (`whole.py`). A SIZE is a dimension such as `stacks`, or one row such as `stacks-50`.
+The exit code is 1 if a row misses a goal of `goals.py`.
 """
 
 import argparse
@@ -112,7 +113,7 @@ def measure(one: Measure) -> None:
 
 def measure_whole(parser: argparse.ArgumentParser, wanted: list[str], here: str) -> None:
     # Imported here, so that the other cases do not have the whole product in their memory.
-    from bench.scale import whole
+    from bench.scale import goals, whole
     from bench.scale.sizes import SIZES
 
     if here:
@@ -122,10 +123,16 @@ def measure_whole(parser: argparse.ArgumentParser, wanted: list[str], here: str)
     if not all(rows):
         parser.error(f"{wanted[rows.index([])]} is not one of {', '.join(SIZES)}")
     whole.print_header()
+    printed = {}
     for name in itertools.chain.from_iterable(rows or [list(SIZES)]):
         command = [sys.executable, "-m", "bench.scale", "--whole", "--here", name]
-        if subprocess.run(command, check=False).returncode:
+        ended = subprocess.run(command, check=False, stdout=subprocess.PIPE, text=True)
+        print(ended.stdout, end="", flush=True)
+        if ended.returncode:
             sys.exit(f"measurement {name} failed")
+        printed[name] = ended.stdout
+    if missed := list(goals.misses(printed, list(whole.OPERATIONS))):
+        sys.exit("\n".join(missed))
 
 
 def main() -> None:
