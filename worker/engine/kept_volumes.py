@@ -38,8 +38,8 @@ class KeptVolumes:
         self._containers = containers
         self._images = images
         self._volumes = volumes
-        # For each volume, this caches the files that `ImageFiles.is_written` has found unchanged.
-        self._checked: dict[str, set[int]] = {}
+        # For each volume, this has the stamps of the files that were found unchanged.
+        self._checked: dict[str, dict[str, set[int]]] = {}
         # `prepare` adds the container's id and the volume's name here before the container starts.
         self._starting: set[tuple[str, str]] = set()
 
@@ -47,7 +47,6 @@ class KeptVolumes:
         """Say whether a task has written to the volume. Unknown counts as written."""
         if not self._is_plain(point):
             return True
-        self._checked = {name: c for name, c in self._checked.items() if self._volumes.has(name)}
         try:
             async with self._open(point) as files:
                 return await self._is_written(files, container, point)
@@ -76,14 +75,14 @@ class KeptVolumes:
         async with self._open_for_start(point) as files:
             created_at = container.record.created_at
             is_latest = all(u.record.created_at < created_at for u in self._active_users(point))
-            if is_latest and files.record.follows_image:
+            if is_latest and files.summary.follows_image:
                 await self._make_ready(files, container, point)
-            return files.record.follows_image
+            return files.summary.follows_image
 
     async def _make_ready(self, files: ImageFiles, container: Container, point: MountPoint) -> None:
         await self._update(files, container, point)
         is_alone = all(user is container for user in self._active_users(point))
-        if is_alone and files.record.follows_image:
+        if is_alone and files.summary.follows_image:
             image = self._image_path(container.image_id, point)
             await run_in_thread_shielded(files.reset_pid_files, image)
         targets = _targets_within([container], point.name)
@@ -93,7 +92,7 @@ class KeptVolumes:
         """Let what `container` has written beside an older task count. Raises ShoalError."""
         if self._is_plain(point):
             async with self._open(point):
-                split = SplitVolume(self._volumes.path(point.name))
+                split = self._split(point)
                 await run_in_thread_shielded(split.note_serving, container.id)
 
     async def edited_files(self, point: MountPoint, *, only_conflicts: bool) -> list[str]:
@@ -102,7 +101,7 @@ class KeptVolumes:
             return []
         async with self._open(point) as files:
             if only_conflicts:
-                return list(files.record.conflicts)
+                return list(files.summary.conflicts)
             return await run_in_thread_shielded(files.edited_texts)
 
     async def held_back_files(self, point: MountPoint) -> tuple[str, ...]:
@@ -110,14 +109,14 @@ class KeptVolumes:
         if not self._is_plain(point):
             return ()
         async with self._open(point) as files:
-            return files.record.held_back
+            return files.summary.held_back
 
     async def is_split(self, point: MountPoint) -> bool:
         """Say whether an older container runs in another directory. Raises ShoalError."""
         if not self._is_plain(point):
             return False
         async with self._volumes.lock(point.name):
-            return await run_in_thread_shielded(SplitVolume(self._volumes.path(point.name)).exists)
+            return await run_in_thread_shielded(self._split(point).exists)
 
     async def after_end(
         self, container: Container, point: MountPoint, running: Container | None
@@ -145,7 +144,7 @@ class KeptVolumes:
             for user in self._users(point):
                 if user.has_process:
                     raise Conflict(f"container {user.name} runs with volume {point.name}")
-            split = SplitVolume(self._volumes.path(point.name))
+            split = self._split(point)
             image = self._image_path(container.image_id, point)
             await run_in_thread_shielded(split.split, image, ())
             name = await self._create_aside(point)
@@ -189,7 +188,7 @@ class KeptVolumes:
             await leaving.wait_until(lambda user: not _is_leaving(user))
 
     async def _join(self, point: MountPoint) -> None:
-        split = SplitVolume(self._volumes.path(point.name))
+        split = self._split(point)
         users = self._active_users(point)
         mounted = _targets_within(users, point.name)
         may_restart = len(users) == 1 and self._is_successor(users[0], point)
@@ -222,14 +221,11 @@ class KeptVolumes:
     async def _is_written(self, files: ImageFiles, container: Container, point: MountPoint) -> bool:
         await self._find_origin(files, container, point)
         targets = _targets_within(self._users(point), point.name)
-        checked = self._checked.setdefault(point.name, set())
-        split = SplitVolume(self._volumes.path(point.name))
-        return await run_in_thread_shielded(
-            lambda: (
-                split.has_other_writes(targets, checked)
-                or (not split.is_untried() and files.is_written(targets, checked))
-            )
-        )
+        return await run_in_thread_shielded(self._split(point).is_written, files, targets)
+
+    def _split(self, point: MountPoint) -> SplitVolume:
+        self._checked = {name: c for name, c in self._checked.items() if self._volumes.has(name)}
+        return SplitVolume(self._volumes.path(point.name), self._checked.setdefault(point.name, {}))
 
     async def _spare_running(
         self, files: ImageFiles, container: Container, point: MountPoint
@@ -244,32 +240,30 @@ class KeptVolumes:
         needs_own = is_successor or mounted != _targets_within([container], point.name)
         if not (needs_own or await run_in_thread_shielded(files.is_outdated, image)):
             return files
-        data = self._volumes.path(point.name)
-        self._checked.pop(point.name, None)
         # This also records the mount points of a volume from before 0.8.0.
         earlier = _targets_within(self._users(point), point.name)
         await run_in_thread_shielded(files.drop_mount_points, earlier, mounted)
-        split = partial(SplitVolume(data).split, is_untried=is_successor)
+        split = partial(self._split(point).split, is_untried=is_successor)
         await run_in_thread_shielded(split, image, [user.id for user in running])
-        return await run_in_thread_shielded(ImageFiles, data)
+        return await run_in_thread_shielded(ImageFiles, self._volumes.path(point.name))
 
     async def _update(self, files: ImageFiles, container: Container, point: MountPoint) -> None:
         users = self._users(point)
         earlier = _targets_within((user for user in users if user.has_run), point.name)
         mounted = _targets_within((user for user in users if user.has_process), point.name)
-        if files.record.follows_image:
+        if files.summary.follows_image:
             await self._find_origin(files, container, point)
         await run_in_thread_shielded(files.drop_mount_points, earlier, mounted)
-        if files.record.follows_image:
+        if files.summary.follows_image:
             image = self._image_path(container.image_id, point)
-            if files.record.image != image.image_id:
+            if files.summary.image != image.image_id:
                 self._checked.pop(point.name, None)
             await run_in_thread_shielded(files.follow, image, mounted)
 
     async def _find_origin(
         self, files: ImageFiles, container: Container, point: MountPoint
     ) -> None:
-        if files.record.image:
+        if files.summary.image:
             return
         used = dict.fromkeys(
             user.image_id

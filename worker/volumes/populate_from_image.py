@@ -8,12 +8,16 @@ import contextlib
 import os
 import shutil
 import stat
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from worker.runtime import syscalls as sc
 from worker.runtime.overlayfs import create_overlay
 
 _RESOLVE = sc.RESOLVE_IN_ROOT | sc.RESOLVE_NO_MAGICLINKS
+
+# Gets the path within the volume, and the metadata and a descriptor of the image's file
+OnCopy = Callable[[str, os.stat_result, int], None]
 
 
 def is_empty(directory: Path) -> bool:
@@ -22,10 +26,13 @@ def is_empty(directory: Path) -> bool:
         return next(entries, None) is None
 
 
-def copy_up(layers: tuple[Path, ...], path: str, volume: Path) -> bool:
+def copy_up(
+    layers: tuple[Path, ...], path: str, volume: Path, on_copy: OnCopy | None = None
+) -> bool:
     """Copy the image's directory `path` into `volume`, if the volume is empty.
 
-    Return False if the volume has files, or the image has no such directory.
+    `on_copy` is called for each directory, regular file and link. Return False if the volume has
+    files, or the image has no such directory.
     """
     if not is_empty(volume):
         return False
@@ -38,7 +45,7 @@ def copy_up(layers: tuple[Path, ...], path: str, volume: Path) -> bool:
         os.close(root)
     target = os.open(volume, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        _copy_directory(source, target, _HardLinks(target), ".")
+        _copy_directory(source, target, _HardLinks(target), "", on_copy)
     finally:
         os.close(source)
         os.close(target)
@@ -66,7 +73,7 @@ class _HardLinks:
         first = self._first.setdefault((info.st_dev, info.st_ino), (path, name))
         if first != (path, name):
             with contextlib.suppress(OSError):  # some file servers have no hard links
-                fd = sc.openat2(self._top, first[0], os.O_PATH | os.O_DIRECTORY, _RESOLVE)
+                fd = sc.openat2(self._top, first[0] or ".", os.O_PATH | os.O_DIRECTORY, _RESOLVE)
                 try:
                     os.link(first[1], name, src_dir_fd=fd, dst_dir_fd=target, follow_symlinks=False)
                 finally:
@@ -75,22 +82,34 @@ class _HardLinks:
         return False
 
 
-def _copy_directory(source: int, target: int, links: _HardLinks, path: str) -> None:
+def _copy_directory(
+    source: int, target: int, links: _HardLinks, path: str, on_copy: OnCopy | None
+) -> None:
+    if on_copy is not None:
+        on_copy(path, os.fstat(source), source)
     for name in os.listdir(source):
         info = os.stat(name, dir_fd=source, follow_symlinks=False)
+        child = f"{path}/{name}" if path else name
         if stat.S_ISDIR(info.st_mode):
             os.mkdir(name, 0o700, dir_fd=target)
             inner = _open(name, source), _open(name, target)
             try:
-                _copy_directory(*inner, links, f"{path}/{name}")
+                _copy_directory(*inner, links, child, on_copy)
             finally:
                 for fd in inner:
                     os.close(fd)
         elif stat.S_ISLNK(info.st_mode):
             os.symlink(os.readlink(name, dir_fd=source), name, dir_fd=target)
             os.chown(name, info.st_uid, info.st_gid, dir_fd=target, follow_symlinks=False)
-        elif stat.S_ISREG(info.st_mode) and not links.link(info, path, name, target):
-            _copy_file(name, source, target, info)
+            if on_copy is not None:
+                with _opened(name, source, os.O_PATH) as link:
+                    on_copy(child, info, link)
+        elif stat.S_ISREG(info.st_mode):
+            with _opened(name, source, os.O_RDONLY) as original:
+                if not links.link(info, path, name, target):
+                    _copy_file(name, original, target, info)
+                if on_copy is not None:
+                    on_copy(child, info, original)
         elif stat.S_ISFIFO(info.st_mode):
             with contextlib.suppress(OSError):  # some file servers have no pipes
                 _copy_pipe(name, target, info)
@@ -103,10 +122,21 @@ def _open(name: str, directory: int) -> int:
     return os.open(name, flags, dir_fd=directory)
 
 
-def _copy_file(name: str, source: int, target: int, info: os.stat_result) -> None:
-    reading = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=source)
+@contextlib.contextmanager
+def _opened(name: str, directory: int, flags: int) -> Iterator[int]:
+    fd = os.open(name, flags | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
+def _copy_file(name: str, original: int, target: int, info: os.stat_result) -> None:
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-    with open(reading, "rb") as old, open(os.open(name, flags, 0o600, dir_fd=target), "wb") as new:
+    with (
+        open(original, "rb", closefd=False) as old,
+        open(os.open(name, flags, 0o600, dir_fd=target), "wb") as new,
+    ):
         shutil.copyfileobj(old, new, 1 << 20)
         new.flush()
         _like(info, old.fileno(), new.fileno())

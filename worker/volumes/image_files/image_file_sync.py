@@ -4,16 +4,17 @@ Only the paths of images are looked at, so uploads cost no time. Each change is 
 before it is made, so after a crash the next call finds out what has happened.
 """
 
+import contextlib
 import logging
 import os
 import posixpath
 import stat
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from worker.volumes.image_files import bytecode_caches, pid_files
+from worker.volumes.image_files import bytecode_caches, file_stamps, pid_files
 from worker.volumes.image_files.file_kinds import FileKind
 from worker.volumes.image_files.image_file_access import ImageFileAccess
 from worker.volumes.image_files.image_tree import (
@@ -21,6 +22,7 @@ from worker.volumes.image_files.image_tree import (
     ImagePath,
     ImageTree,
     attributes,
+    copy_with_versions,
     open_tree,
 )
 from worker.volumes.image_files.written_databases import (
@@ -28,10 +30,10 @@ from worker.volumes.image_files.written_databases import (
     is_unknown_part,
     main_file,
 )
-from worker.volumes.populate_from_image import copy_up, is_empty
+from worker.volumes.populate_from_image import is_empty
 from worker.volumes.project_files import project_file_record
 from worker.volumes.project_files import project_file_rules as rules
-from worker.volumes.project_files.project_file_record import REMOVAL, Entry, Record
+from worker.volumes.project_files.project_file_record import REMOVAL, Entry, Record, Summary
 from worker.volumes.project_files.project_file_rules import Action
 
 _DELETED_MAX = 2000  # entries of paths that the volume no longer has
@@ -43,9 +45,17 @@ class ImageFiles:
     """The volume whose files are in `data`. Hold its lock. All methods raise OSError."""
 
     def __init__(self, data: Path) -> None:
+        self._data = data
         self._volume = ImageFileAccess(data)
         self._record_path = data.with_name(project_file_record.FILE_NAME)
-        self.record = project_file_record.read(self._record_path)
+        self.summary: Summary = project_file_record.read_summary(self._record_path)
+
+    @property
+    def record(self) -> Record:
+        """The whole record. Its first use reads it."""
+        if not isinstance(self.summary, Record):
+            self.summary = project_file_record.read(self._record_path)
+        return self.summary
 
     def _note(self, record: Record) -> None:
         """Store a record that can be recomputed.
@@ -54,25 +64,37 @@ class ImageFiles:
         """
         if record == self.record:
             return
-        self.record = record
+        self.summary = record
         try:
             project_file_record.write(self._record_path, record)
         except OSError as error:
             log.warning("cannot write %s: %s", self._record_path, error)
 
-    def note_copy(self, image: ImagePath, earlier: Record | None = None) -> None:
-        """Note that the empty volume has got the files of `image`. It continues `earlier`."""
-        earlier = earlier or self.record
-        entries = {path: Entry(digests=entry.digests) for path, entry in earlier.entries.items()}
-        with open_tree(image) as tree:
-            for path, version in tree.versions().items():
-                entries[path] = rules.after_write(entries.get(path, Entry()), version)
+    def note_copy(self, image: ImagePath, versions: Mapping[str, str], earlier: Record) -> None:
+        """Note that the empty volume has got `versions` from `image`. It continues `earlier`."""
+        entries = {
+            path: _after_copy(entry, versions.get(path, ""))
+            for path, entry in earlier.entries.items()
+        }
+        for path, version in versions.items():
+            if path not in entries:
+                entries[path] = rules.after_write(Entry(), version)
         entries = _with_few_deleted(entries)
         earlier = replace(earlier, conflicts=(), added_since_conflict=(), held_back=())
         self._note(replace(earlier, entries=entries, image=image.image_id, mount_points=()))
 
+    def fill(self, image: ImagePath, earlier: "ImageFiles") -> set[int]:
+        """Copy `image` into a new directory that no task has yet. Return its `checked`."""
+        versions = copy_with_versions(image, self._data) or {"": NEW_VOLUME}
+        self.note_copy(image, versions, earlier.record)
+        stamps = file_stamps.read_all(self._volume)
+        if len(stamps) == len(versions) - 1:  # the record has each path, and the top
+            stamps.add(self._record_stamp(()))
+        return stamps
+
     def note_following(self, follows_image: bool) -> None:
-        self._note(replace(self.record, follows_image=follows_image))
+        if follows_image != self.summary.follows_image:
+            self._note(replace(self.record, follows_image=follows_image))
 
     def find_origin(self, used: Sequence[ImagePath], others: Sequence[ImagePath]) -> None:
         """Make the record of a volume that has none from the image that it resembles most.
@@ -83,7 +105,7 @@ class ImageFiles:
         best = _as_written({"": NEW_VOLUME})
         best_score = None
         for image in (*used, *others):
-            if not any(self._writes(best, self.record.mount_points or (), set())):
+            if not any(self._writes(best, self.record.mount_points or ())):
                 break
             try:
                 with open_tree(image) as tree:
@@ -107,30 +129,59 @@ class ImageFiles:
                 continue
             if stat.S_ISDIR(original.st_mode) or present.st_size != original.st_size:
                 continue
-            if needs_time and int(present.st_mtime) != int(original.st_mtime):
+            if needs_time and present.st_mtime_ns // 10**9 != original.st_mtime_ns // 10**9:
                 continue
             digest = tree.digest(path)
             if self._volume.digest_among(path, [digest]) == digest:
                 equal.add(path)
         return equal, missing
 
-    def is_written(self, targets: Iterable[str], checked: set[int]) -> bool:
+    def is_written(
+        self, targets: Iterable[str], checked: set[int], *, is_final: bool = False
+    ) -> bool:
         """Say whether a task has added, changed or deleted a path. Mounts are at `targets`.
 
-        `checked` remembers the files that were found unchanged, so that each is read only once.
+        `checked` gets the stamps of a volume without writes. While they stay the same, neither
+        files nor entries are read. With `is_final`, no doubt may remain, as before a deletion.
         """
-        mount_points = self.record.mount_points
+        mount_points = self.summary.mount_points
         if mount_points is None:
             mount_points = _with_parents(targets)
+        stamps = {self._record_stamp(mount_points)}
+
+        def is_checked(stamp: int, info: os.stat_result) -> bool:
+            stamps.add(stamp)
+            return stamp in checked and not (is_final and file_stamps.may_hide_write(info))
+
         try:
-            return any(self._writes(self.record.entries, mount_points, checked))
+            if stamps <= checked:
+                count = file_stamps.count_known(self._volume, checked, is_final=is_final)
+                if count == len(checked) - 1:
+                    return False
+            if any(self._writes(self.record.entries, mount_points, is_checked)):
+                return True
         except FileNotFoundError:  # a running task has just deleted or renamed it
             return True
+        checked.clear()
+        checked.update(stamps)
+        return False
+
+    def _record_stamp(self, mount_points: tuple[str, ...]) -> int:
+        with contextlib.suppress(FileNotFoundError):
+            info = self._record_path.stat()  # its exchange in a split changes only the ctime
+            return hash((mount_points, self.summary.image, info.st_ino, info.st_mtime_ns))
+        return hash(mount_points)
 
     def _writes(
-        self, entries: Mapping[str, Entry], mount_points: Collection[str], checked: set[int]
+        self,
+        entries: Mapping[str, Entry],
+        mount_points: Collection[str],
+        is_checked: Callable[[int, os.stat_result], bool] = lambda *_: False,
     ) -> Iterator[str]:
-        """Yield the paths that a task has added or changed, and then those that it has deleted."""
+        """Yield the paths that a task has added or changed, and then those that it has deleted.
+
+        `is_checked` gets each path's stamp, and says whether it was found unchanged before.
+        """
         unseen = {
             path for path, entry in entries.items() if entry.settled and not entry.is_released
         }
@@ -145,46 +196,31 @@ class ImageFiles:
                 with os.scandir(fd) as children:
                     for child in children:
                         path = rules.join(directory, child.name)
-                        if bytecode_caches.is_cache(path):
-                            if child.is_dir(follow_symlinks=False):
-                                directories.append(path)
-                            continue
-                        info = child.stat(follow_symlinks=False)
-                        is_directory = stat.S_ISDIR(info.st_mode)
-                        is_shoals = path in mount_points and (is_directory or not info.st_size)
-                        is_no_data = is_shoals or pid_files.is_pid_file(path, info)
-                        if not (is_no_data or self._is_unchanged(fd, path, info, entries, checked)):
-                            yield path
+                        try:
+                            info = child.stat(follow_symlinks=False)
+                        except FileNotFoundError:
+                            continue  # if it was the image's, it stays unseen
+                        is_known = is_checked(file_stamps.stamp(directory, child.name, info), info)
+                        if not _is_no_data(path, info, mount_points):
+                            entry = entries.get(path)
+                            if entry is None or not (is_known or self._has(fd, path, entry)):
+                                yield path
                         unseen.discard(path)
-                        if is_directory:
+                        if stat.S_ISDIR(info.st_mode):
                             directories.append(path)
         for path in sorted(unseen, reverse=True):
             if not (bytecode_caches.is_cache(path) or path.endswith(pid_files.ENDING)):
                 yield path
 
-    def _is_unchanged(
-        self,
-        parent: int,
-        path: str,
-        info: os.stat_result,
-        entries: Mapping[str, Entry],
-        checked: set[int],
-    ) -> bool:
-        if (entry := entries.get(path)) is None:
-            return False
-        stamp = hash((path, entry.settled, info.st_ino, info.st_ctime_ns, info.st_mtime_ns))
-        if stamp not in checked:
-            if not rules.is_as_written(entry, self._volume.digest_in(parent, path, entry.settled)):
-                return False
-            checked.add(stamp)
-        return True
+    def _has(self, parent: int, path: str, entry: Entry) -> bool:
+        return rules.is_as_written(entry, self._volume.digest_in(parent, path, entry.settled))
 
     def take_writes(self, other: "ImageFiles", mounted: Collection[str]) -> bool:
         """Apply the writes in `other` to this volume. Return False if some were skipped.
 
         A path is skipped if tasks have written to it here, too, or if it is `mounted`.
         """
-        paths = list(other._writes(other.record.entries, other.record.mount_points or (), set()))
+        paths = list(other._writes(other.record.entries, other.record.mount_points or ()))
         expected = {}
         conflicts = set()
         for path in paths:
@@ -270,7 +306,7 @@ class ImageFiles:
 
         Before 0.8.0 they were not recorded. Then the targets of `earlier` mounts count.
         """
-        points = self.record.mount_points
+        points = self.summary.mount_points
         if points is None:
             if not earlier:
                 return
@@ -278,8 +314,11 @@ class ImageFiles:
         for path in sorted(set(points).difference(mounted), reverse=True):
             self._volume.delete_if_empty(path)
         self._volume.sync_changes()
-        left = set(points).intersection(_with_parents(mounted))
-        self._note(replace(self.record, mount_points=tuple(sorted(left))))
+        self._note_mount_points(set(points).intersection(_with_parents(mounted)))
+
+    def _note_mount_points(self, points: set[str]) -> None:
+        if tuple(sorted(points)) != self.summary.mount_points:
+            self._note(replace(self.record, mount_points=tuple(sorted(points))))
 
     def _may_be_mount_point(self, path: str) -> bool:
         if self.record.entries.get(path, Entry()).settled:
@@ -291,8 +330,7 @@ class ImageFiles:
         """Note the paths that the start of a container with mounts at `targets` will create."""
         if targets:
             points = {path for path in _with_parents(targets) if not self._volume.info(path)}
-            points.update(self.record.mount_points or ())
-            self._note(replace(self.record, mount_points=tuple(sorted(points))))
+            self._note_mount_points(points.union(self.summary.mount_points or ()))
 
     def follow(self, image: ImagePath, mounted: Collection[str] = ()) -> None:
         """Make the paths that no task has changed like those of `image`.
@@ -329,7 +367,7 @@ class ImageFiles:
         added = wanted.keys() - settled if conflicts else set()
         if conflicts and set(conflicts).issubset(self.record.conflicts):
             added |= settled.intersection(self.record.added_since_conflict)
-        self.record = replace(
+        self.summary = replace(
             self.record, conflicts=conflicts, added_since_conflict=tuple(sorted(added))
         )
 
@@ -352,7 +390,7 @@ class ImageFiles:
 
     def is_outdated(self, image: ImagePath) -> bool:
         """Say whether `image` has other files than the image that the volume has followed."""
-        if self.record.image == image.image_id:
+        if self.summary.image == image.image_id:
             return False
         settled = {path: e.settled for path, e in self.record.entries.items() if e.settled}
         with open_tree(image) as tree:
@@ -397,7 +435,7 @@ class ImageFiles:
                 entries[path] = Entry(settled=entry.settled, is_released=True)
         is_written = bool(changes) and self.is_written((), set())
         held_back = self._parts_of_databases(tree, entries, changes) if is_written else set()
-        self.record = replace(self.record, held_back=tuple(sorted(held_back)))
+        self.summary = replace(self.record, held_back=tuple(sorted(held_back)))
         changes = [change for change in changes if change[0] not in held_back]
         pending = {path: replace(entries[path], pending=version) for path, _, version in changes}
         copies = [path for path, present, version in changes if _needs_copy(present, version)]
@@ -405,7 +443,7 @@ class ImageFiles:
             # Caches of compiled code and templates are renewed only if their sources look newer.
             self._volume.stage(tree, copies, keeps_times=not is_written)
             if pending:
-                self.record = replace(self.record, entries=entries | pending, image=rules.UNKNOWN)
+                self.summary = replace(self.record, entries=entries | pending, image=rules.UNKNOWN)
                 project_file_record.write(self._record_path, self.record)
             for path, present, version in changes:
                 entries[path] = self._change(tree, path, entries[path], present, version)
@@ -447,15 +485,30 @@ def populate(data: Path, image: ImagePath, *, is_in_use: bool) -> None:
     if not is_empty(data):
         return
     files = ImageFiles(data)
-    if is_in_use and files.record.follows_image:
+    if is_in_use and files.summary.follows_image:
         return  # the new task gets its files when it starts
     before = data.stat()
-    if not copy_up(image.layers, image.path, data):
+    versions = copy_with_versions(image, data)
+    if versions is None:
         return
-    files.note_copy(image)
+    files.note_copy(image, versions, files.record)
     # An entry point may have given the directory to a server that saves only when it stops.
     if is_in_use and before.st_uid and not data.stat().st_uid:
         os.chown(data, before.st_uid, before.st_gid)
+
+
+def _is_no_data(path: str, info: os.stat_result, mount_points: Collection[str]) -> bool:
+    if path in mount_points and (stat.S_ISDIR(info.st_mode) or not info.st_size):
+        return True
+    return bytecode_caches.is_cache(path) or pid_files.is_pid_file(path, info)
+
+
+def _after_copy(entry: Entry, version: str) -> Entry:
+    """Return the entry of a path in a new copy, which has `version` there, or nothing."""
+    if not version:
+        return Entry(digests=entry.digests)
+    new = rules.after_write(entry, version)
+    return entry if new == entry else new  # most are the same, and then need no further memory
 
 
 def _removable(record: Record, settled: set[str], wanted: Mapping[str, str]) -> set[str]:

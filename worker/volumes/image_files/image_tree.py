@@ -11,7 +11,7 @@ from typing import NamedTuple
 from worker.runtime import secure_join
 from worker.runtime import syscalls as sc
 from worker.volumes.image_files.file_kinds import HEAD_BYTES, FileKind, kind_of
-from worker.volumes.populate_from_image import open_image_root
+from worker.volumes.populate_from_image import copy_up, open_image_root
 from worker.volumes.project_files import project_file_rules as rules
 
 NEW_VOLUME = f"{rules.DIRECTORY} 755 0:0"  # the version of a volume's top directory at first
@@ -26,14 +26,30 @@ class ImagePath(NamedTuple):
     path: str
 
 
+class ImageStat(NamedTuple):
+    """The part of `os.stat_result` that is needed, which takes a quarter of its memory."""
+
+    st_mode: int
+    st_uid: int
+    st_gid: int
+    st_size: int
+    st_atime_ns: int
+    st_mtime_ns: int
+
+    @classmethod
+    def of(cls, info: os.stat_result) -> "ImageStat":
+        times = info.st_atime_ns, info.st_mtime_ns
+        return cls(info.st_mode, info.st_uid, info.st_gid, info.st_size, *times)
+
+
 class ImageTree:
     """The directories, files and links below `top`. It is None if the image lacks the directory."""
 
     def __init__(self, top: int | None) -> None:
         self._top = top
-        self.stats: dict[str, os.stat_result] = {}  # by path, parents first
+        self.stats: dict[str, ImageStat] = {}  # by path, parents first
         if top is not None:
-            self.stats[""] = os.fstat(top)
+            self.stats[""] = ImageStat.of(os.fstat(top))
             self._list()
 
     def _list(self) -> None:
@@ -45,7 +61,7 @@ class ImageTree:
                     info = os.lstat(name, dir_fd=fd)
                     path = rules.join(directory, name)
                     if stat.S_IFMT(info.st_mode) in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK):
-                        self.stats[path] = info
+                        self.stats[path] = ImageStat.of(info)
                     if stat.S_ISDIR(info.st_mode):
                         directories.append(path)
 
@@ -66,10 +82,8 @@ class ImageTree:
         mode = self.stats[path].st_mode
         if stat.S_ISDIR(mode):
             return rules.DIRECTORY
-        if stat.S_ISLNK(mode):
-            return rules.link_digest(path, self.link_target(path))
-        with self.open(path) as fd:
-            return file_digest(fd)
+        with self.open(path, os.O_PATH if stat.S_ISLNK(mode) else os.O_RDONLY) as fd:
+            return _digest(path, mode, fd)
 
     def kind(self, path: str) -> FileKind:
         if path not in self.stats or not stat.S_ISREG(self.stats[path].st_mode):
@@ -98,6 +112,25 @@ def open_tree(image: ImagePath) -> Iterator[ImageTree]:
         yield ImageTree(top)
 
 
+def copy_with_versions(image: ImagePath, data: Path) -> dict[str, str] | None:
+    """Like `copy_up`, but return `ImageTree.versions`, or None if nothing was copied."""
+    versions = {}
+
+    def note(path: str, info: os.stat_result, fd: int) -> None:
+        if _fits_in_record(path):
+            versions[path] = " ".join((_digest(path, info.st_mode, fd), *attributes(info)))
+
+    return versions if copy_up(image.layers, image.path, data, note) else None
+
+
+def _digest(path: str, mode: int, fd: int) -> str:
+    if stat.S_ISDIR(mode):
+        return rules.DIRECTORY
+    if stat.S_ISLNK(mode):
+        return rules.link_digest(path, os.readlink("", dir_fd=fd))
+    return file_digest(fd)
+
+
 def file_digest(fd: int) -> str:
     """Return SIZE:HASH. With the size, a file that has grown need not be read to be told apart."""
     size = os.fstat(fd).st_size
@@ -107,7 +140,7 @@ def file_digest(fd: int) -> str:
     return f"{size}:{digest.hexdigest()[:32]}"
 
 
-def attributes(info: os.stat_result) -> tuple[str, str]:
+def attributes(info: os.stat_result | ImageStat) -> tuple[str, str]:
     """Return the mode and the owner, as a version has them."""
     return f"{stat.S_IMODE(info.st_mode):o}", f"{info.st_uid}:{info.st_gid}"
 

@@ -10,6 +10,7 @@ import stat
 from collections.abc import Iterator, Mapping
 
 from worker.volumes.image_files.image_file_access import ImageFileAccess
+from worker.volumes.image_files.image_tree import ImageStat
 from worker.volumes.project_files import project_file_rules as rules
 from worker.volumes.project_files.project_file_record import Entry
 
@@ -19,7 +20,7 @@ _BYTES_MAX = 256  # a larger file is a document with the same ending, such as a 
 _NAMES_MAX, _NAMES_EACH_MAX = 10_000, 500
 
 
-def is_pid_file(path: str, info: os.stat_result) -> bool:
+def is_pid_file(path: str, info: os.stat_result | ImageStat) -> bool:
     return path.endswith(ENDING) and stat.S_ISREG(info.st_mode) and info.st_size <= _BYTES_MAX
 
 

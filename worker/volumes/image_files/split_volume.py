@@ -20,7 +20,6 @@ from worker.runtime import syscalls as sc
 from worker.volumes.directories import DATA
 from worker.volumes.image_files.image_file_sync import ImageFiles
 from worker.volumes.image_files.image_tree import ImagePath
-from worker.volumes.populate_from_image import copy_up
 from worker.volumes.project_files.project_file_record import FILE_NAME
 
 
@@ -34,10 +33,14 @@ class Leftover(enum.Enum):
 
 
 class SplitVolume:
-    """The volume whose files are in `data`. Hold its lock. All methods raise OSError."""
+    """The volume whose files are in `data`. Hold its lock. All methods raise OSError.
 
-    def __init__(self, data: Path) -> None:
+    `checked` has the stamps for `ImageFiles.is_written`, by the inode of each directory.
+    """
+
+    def __init__(self, data: Path, checked: dict[str, set[int]] | None = None) -> None:
         self._data = data
+        self._checked = {} if checked is None else checked
         self._directory = data.with_name("split")
         self._owners = self._directory / "owners"
         self._untried = self._directory / "untried"
@@ -52,9 +55,8 @@ class SplitVolume:
             return
         self.other.mkdir(parents=True)
         self.other.chmod(0o755)
-        copy_up(image.layers, image.path, self.other)
-        files = ImageFiles(self.other)
-        files.note_copy(image, earlier=ImageFiles(self._data).record)
+        stamps = ImageFiles(self.other).fill(image, earlier=ImageFiles(self._data))
+        self._checked[_inode(self.other)] = stamps
         if is_untried:
             self._untried.touch()
         atomic_files.sync_file_system(self.other)
@@ -120,7 +122,7 @@ class SplitVolume:
         return Leftover.FAILED_ATTEMPT if old_runs else Leftover.DATA
 
     def _is_other_written(self) -> bool:
-        return ImageFiles(self.other).is_written((), set())
+        return ImageFiles(self.other).is_written((), self._stamps(self.other), is_final=True)
 
     def _take_other_writes(self, mounted: Collection[str]) -> Leftover:
         has_all = ImageFiles(self._data).take_writes(ImageFiles(self.other), mounted)
@@ -144,10 +146,18 @@ class SplitVolume:
                 child.unlink()
         self.give_away(earlier)
 
-    def has_other_writes(self, targets: Collection[str], checked: set[int]) -> bool:
-        return self._owners.exists() and ImageFiles(self.other).is_written(targets, checked)
+    def is_written(self, files: ImageFiles, targets: Collection[str]) -> bool:
+        """Say whether the other directory has data, or the volume's `files` do."""
+        if self.exists() and ImageFiles(self.other).is_written(targets, self._stamps(self.other)):
+            return True
+        return not self.is_untried() and files.is_written(targets, self._stamps(self._data))
+
+    def _stamps(self, directory: Path) -> set[int]:
+        return self._checked.setdefault(_inode(directory), set())
 
     def _remove(self) -> None:
+        for inode in self._checked.keys() - {_inode(self._data)}:
+            del self._checked[inode]
         # First, because the files of a half removed directory would count as deleted by a task.
         self._owners.unlink(missing_ok=True)
         atomic_files.sync_directory(self._directory)

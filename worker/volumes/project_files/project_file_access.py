@@ -263,7 +263,16 @@ def _remove_temporary(directory: int) -> None:
         os.unlink(TEMPORARY, dir_fd=directory)
 
 
+def _open_directory(directory: int, name: str) -> int | None:
+    try:
+        return os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=directory)
+    except (FileNotFoundError, NotADirectoryError):  # the latter also for a link
+        return None
+
+
 def _open_child(directory: int, name: str, kind: int) -> int | None:
+    if kind == stat.S_IFDIR:
+        return _open_directory(directory, name)
     try:
         # Look first: opening a device can have effects, and opening a pipe can block.
         handle = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=directory)

@@ -15,7 +15,7 @@ FILE_NAME = "project-files.json"
 REMOVAL = "removal"  # as a value of `Entry.pending`
 
 
-class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """What is known of one path. `project_file_rules.py` defines versions and digests."""
 
     # The project's last version that needs no more work: it was written, or was there, or the user
@@ -28,8 +28,9 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_restored: bool = False  # the volume was restored since the last look at this path
 
 
-class Record(msgspec.Struct, frozen=True, kw_only=True):
-    entries: dict[str, Entry] = {}  # by path in the volume
+class Summary(msgspec.Struct, frozen=True, kw_only=True):
+    """A record without its entries, of which an image may have hundreds of thousands."""
+
     obeyed: tuple[str, ...] = ()  # ids of choices, the latest last
     has_lost_choices: bool = False  # the first choices for each mount may have been obeyed before
     # The rest is for a kept anonymous volume, whose entries are an image's (`image_files`).
@@ -40,6 +41,18 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     conflicts: tuple[str, ...] = ()  # the files that both a task and a later image have changed
     added_since_conflict: tuple[str, ...] = ()  # paths that none of these files can refer to
     held_back: tuple[str, ...] = ()  # the image's changes that a written database has not got
+
+
+class Record(Summary, frozen=True, kw_only=True):
+    entries: dict[str, Entry] = {}  # by path in the volume
+
+
+def read_summary(path: Path) -> Summary:
+    """Like `read`, but quicker."""
+    try:
+        return state_files.read(path, partial(state_files.decode, kind=Summary), has_copy=False)
+    except (FileNotFoundError, state_files.CorruptFile):
+        return read(path)
 
 
 def read(path: Path) -> Record:

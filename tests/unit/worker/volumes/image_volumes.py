@@ -3,7 +3,7 @@
 import os
 
 from common.disk import atomic_files
-from worker.volumes.image_files.image_file_sync import ImageFiles
+from worker.volumes.image_files.image_file_sync import populate
 from worker.volumes.populate_from_image import copy_up
 
 
@@ -15,7 +15,8 @@ def skip_syncs(monkeypatch):
 def make_volume(directory, image, *, has_record=True):
     data = directory / "_data"
     data.mkdir(parents=True)
-    copy_up(image.layers, image.path, data)
     if has_record:
-        ImageFiles(data).note_copy(image)
+        populate(data, image, is_in_use=False)
+    else:
+        copy_up(image.layers, image.path, data)
     return data

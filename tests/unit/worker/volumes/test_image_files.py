@@ -3,14 +3,16 @@
 import contextlib
 import errno
 import itertools
+import mmap
 import os
 import shutil
+import time
 from unittest import mock
 
 import pytest
 
 from tests.unit.worker.volumes.image_volumes import make_volume, skip_syncs
-from worker.volumes.image_files import image_tree
+from worker.volumes.image_files import file_stamps, image_tree
 from worker.volumes.image_files.image_file_sync import ImageFiles, populate
 from worker.volumes.image_files.image_tree import ImagePath
 from worker.volumes.image_files.split_volume import Leftover, SplitVolume
@@ -174,7 +176,7 @@ def test_the_writes_of_both_tasks_are_joined_also_after_a_crash(
         volume.split(two, ["old"])
         write(volume.other, by_old)
         write(data, by_new)
-        assert volume.has_other_writes((), set())
+        assert volume.is_written(ImageFiles(data), ())
         with contextlib.suppress(Crash), crash_after(steps):
             volume.join({survivor}, ())
             break
@@ -265,6 +267,85 @@ def test_written_files_are_not_read_and_the_others_only_once(data, two):
         assert not ImageFiles(data).is_written((), checked)
         write(data, {"app.yml": "a large database"})
         assert ImageFiles(data).is_written((), checked)
+
+
+def counted(owner, name):
+    return mock.patch.object(owner, name, side_effect=getattr(owner, name))
+
+
+def with_old_times(image):
+    for path in image.layers[0].rglob("*"):
+        os.utime(path, (1, 1), follow_symlinks=False)
+    return image
+
+
+def test_a_release_reads_each_file_once_and_its_checks_read_no_entries(tmp_path, one, two):
+    data = make_volume(tmp_path / "volume", with_old_times(one))
+    volume = SplitVolume(data, {})
+    assert not volume.is_written(ImageFiles(data), ())
+    with counted(image_tree, "file_digest") as digest:
+        volume.split(with_old_times(two), ["old"])
+        with mock.patch.object(project_file_record, "read", side_effect=AssertionError):
+            assert not volume.is_written(ImageFiles(data), ())
+            assert volume.join({"new"}, (), may_restart=True) is Leftover.NOTHING
+            assert not volume.is_written(ImageFiles(data), ())
+    assert digest.call_count == len(TWO) - 1  # one is a link
+    assert not volume.other.exists()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda top: write(top, {"new/upload": ""}),
+        lambda top: write(top, {"app.yml": None}),
+        lambda top: (write(top, {"app.yml": "x"}), os.utime(top / "app.yml", (1, 1))),
+        lambda top: (top / "app.yml").rename(top / "other"),
+        lambda top: shutil.rmtree(top / "new"),
+    ],
+    ids=["added", "deleted", "same size and time", "renamed", "directory deleted"],
+)
+def test_a_change_of_a_new_copy_is_found(data, two, change):
+    volume = SplitVolume(data, {})
+    volume.split(with_old_times(two), ["old"])
+    time.sleep(0.02)  # the times of files are coarse
+    change(data)
+    assert volume.is_written(ImageFiles(data), ())
+
+
+def test_a_mapped_file_is_read_again_before_its_directory_is_deleted(data, two):
+    volume = SplitVolume(data, {})
+    volume.split(two, ["old"])
+    with (volume.other / "app.yml").open("r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
+        memory[:] = b"1"
+        assert not volume.is_written(ImageFiles(data), ())
+        memory[:] = b"x"  # this changes no time
+    assert volume.join({"new"}, (), may_restart=True) is Leftover.AWAITS_RESTART
+
+
+def test_a_look_at_a_written_volume_does_not_grow_with_its_uploads(data):
+    checked = set()
+    assert not ImageFiles(data).is_written((), checked)
+    write(data, {f"old/upload-{number}": "" for number in range(200)})
+    with counted(file_stamps, "stamp") as stamp:
+        assert ImageFiles(data).is_written((), checked)
+    assert stamp.call_count < 20
+
+
+def test_the_search_for_pid_files_looks_at_no_file_of_the_image(tmp_path):
+    image = make_image(tmp_path / "image", {f"a/{n % 2}/{n}": "" for n in range(100)})
+    files = ImageFiles(make_volume(tmp_path / "volume", image))
+    with counted(os, "open") as opened, counted(os, "lstat") as looked:
+        files.reset_pid_files(image)
+    assert (opened.call_count, looked.call_count) == (1 + 2 + 3 + 3, 0)  # each from the top
+
+
+def test_a_copy_is_recorded_as_the_image_has_it(tmp_path, one):
+    os.link(one.layers[0] / "www/same", one.layers[0] / "www/old/twin")
+    data = make_volume(tmp_path / "volume", one)
+    entries = ImageFiles(data).record.entries
+    with image_tree.open_tree(one) as tree:
+        assert {path: entry.settled for path, entry in entries.items()} == tree.versions()
+    assert (data / "same").samefile(data / "old/twin")
 
 
 @pytest.mark.parametrize("is_recorded", [True, False])
