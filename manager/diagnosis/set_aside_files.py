@@ -9,6 +9,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.model.volume import FAILED_RELEASE, SET_ASIDE, VolumeRecord
 from common.volumes.anonymous_volumes import HELD_PREFIX
+from manager.diagnosis.advice import format_names
 from manager.store.view import View
 from manager.verdicts import last_writes
 from manager.volume_rules import records
@@ -46,11 +47,15 @@ def warnings(view: View, service: Service) -> Iterator[str]:
 
 
 def of_service(view: View, service: Service) -> Iterator[SetAsideFiles]:
-    """Yield the latest volume that may have data, and that of a release that still fails."""
+    """Yield the volumes that may have data, and that of a release that still fails."""
     for volume in service.anonymous_volumes:
         copies = sorted(view.find(VolumeRecord, origin=volume.name), key=lambda r: r.created_at)
-        for record in [one for one in copies if one.id.startswith(volume.name + SET_ASIDE)][-1:]:
-            yield from _describe(view, record, f"files that a task has written to {volume.target}")
+        aside = [one for one in copies if one.id.startswith(volume.name + SET_ASIDE)]
+        if aside := list(filter(records.existing_copies, aside)):
+            # Release 0.8.0 may have left thousands, so only the latest gets a text of its own.
+            earlier = format_names(one.id for one in reversed(aside[:-1]))
+            what = f"files that a task has written to {volume.target}"
+            yield from _describe(view, aside[-1], what, earlier)
         for record in copies:
             if record.id == volume.name + FAILED_RELEASE and _has_failed_attempt(view, service):
                 what = f"the files that the last failed attempt has written to {volume.target}"
@@ -65,13 +70,16 @@ def _has_failed_attempt(view: View, service: Service) -> bool:
     return bool(running and ended) and max(ended) > min(running)
 
 
-def _describe(view: View, record: VolumeRecord, what: str) -> Iterator[SetAsideFiles]:
+def _describe(
+    view: View, record: VolumeRecord, what: str, earlier: str = ""
+) -> Iterator[SetAsideFiles]:
+    more = f", and earlier ones in {earlier}" if earlier else ""
     for copy in records.existing_copies(record):
         node = node_name_for_copy(view, copy)
         mount = f"{record.id}:/files:ro"
         listing = command("run", "--rm", "-v", mount, "busybox", "ls", "-lR", "/files")
         yield SetAsideFiles(
-            f"runs without {what}; they are in volume {record.id} on {node}",
+            f"runs without {what}; they are in volume {record.id} on {node}{more}",
             f"to list them, run on {node}: "
             + listing
             + OR

@@ -32,7 +32,7 @@ def copies(cluster, name):
 
 
 @contextlib.asynccontextmanager
-async def shop(monkeypatch, *, stop_s=1, saves_to="/data/orders"):
+async def shop(monkeypatch, *, stop_s=1, saves_to="/data/orders", **service):
     """Its tasks load their orders at the start, and save them just before they end."""
     starts = []
 
@@ -51,7 +51,8 @@ async def shop(monkeypatch, *, stop_s=1, saves_to="/data/orders"):
         for number in "123":
             files = {"/data/page": number}
             cluster.registry.push(f"shop:{number}", program, volumes=("/data",), files=files)
-        await release(cluster, "shop:1")
+        service |= {"image": "shop:1", "deploy": {"labels": ROUTE}}
+        await deploy(cluster, "s", {"app": service})
         app(cluster).orders = "first"
         yield cluster, starts
 
@@ -271,6 +272,33 @@ async def test_a_long_stop_is_awaited_only_if_files_are_at_stake(written):
         assert "they are in volume" not in output
         if written == "meanwhile":
             assert app(cluster).read("/data/orders") == "first"
+
+
+async def test_an_upload_during_the_old_tasks_stop_is_named_beside_earlier_volumes(monkeypatch):
+    async with shop(monkeypatch, stop_s=9) as (cluster, _):
+        await cluster.shoal("volume create s_app-data.set-aside")
+        old = app(cluster)
+
+        async def upload():
+            await cluster.until(lambda: old.is_stopping)
+            [new] = (one for one in cluster.running("s_app") if one is not old)
+            new.write("/data/photo", "new")
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(upload())
+            output = await release(cluster, "shop:2")
+        assert copies(cluster, "photo") == {".set-aside-2": "new"}
+        places = "s_app-data.set-aside-2 on m1, and earlier ones in s_app-data.set-aside"
+        assert places in output
+        assert places in " ".join((await cluster.attempt("why s_app")).output.split())
+
+
+async def test_a_restart_after_the_deployment_is_named_by_why(monkeypatch):
+    async with shop(monkeypatch, stop_s=40, stop_grace_period="1m") as (cluster, _):
+        assert "will restart" in await release(cluster, "shop:2")
+        await asyncio.sleep(60)
+        assert (app(cluster).is_up, app(cluster).orders) == (True, "first")
+        assert "s_app-data.set-aside" in (await cluster.attempt("why s_app")).output
 
 
 async def test_why_shows_how_to_read_what_was_set_aside(monkeypatch):
