@@ -145,7 +145,10 @@ class RouteChecks:
         worked = self.monitor.has_worked(route.service_id, route.name)
         service = view.get(Service, route.service_id)
         has_stack = service is not None and STACK in service.spec.labels
-        verdict = route_verdict(route, worked, loop_time() - start, has_stack=has_stack)
+        has_answered = route.page_url in baselines.stored_answers(view, route.service_id)
+        verdict = route_verdict(
+            route, worked, loop_time() - start, has_stack=has_stack, has_answered=has_answered
+        )
         if verdict.state is VerdictState.FAILED and not worked and route.service_id not in ids:
             return verdict._replace(state=VerdictState.UNVERIFIED)
         return verdict
@@ -289,9 +292,13 @@ def _listens_elsewhere(port: PortStatus) -> bool:
 
 
 def route_verdict(
-    route: RouteStatus, worked: bool | None, waited_s: float, *, has_stack: bool
+    route: RouteStatus, worked: bool | None, waited_s: float, *, has_stack: bool, has_answered: bool
 ) -> Verdict:
-    """Judge a route that does not work yet. `worked`: whether it did before, if that is known."""
+    """Judge a route that does not work yet.
+
+    `worked` is whether it did right before the change, if that is known; `has_answered` whether it
+    ever did.
+    """
     state = VerdictState.FAILED
     limit_s = http_probe.WARM_UP_S
     about = route.service
@@ -312,7 +319,7 @@ def route_verdict(
         if worked is False:
             state = VerdictState.UNVERIFIED
             text += ", and it failed before this change, too"
-        elif worked or route.refused:
+        elif worked or has_answered:
             limit_s = http_probe.grace_s(route.status)
     if state is VerdictState.UNVERIFIED:
         limit_s = http_probe.ERROR_S
