@@ -40,7 +40,9 @@ def _is_forced(history: History, run: Run, spec: Spec, at_s: float) -> bool:
     faults = history.faults_within(at_s - _SIGNAL_S, run.signal_s)
     is_lost = any(fault.target == run.machine for fault in faults)
     is_switched_off = spec.replicas == 0 or (spec.replicas is None and spec.fits_nowhere)
-    return is_lost or is_switched_off or spec.is_sidecar
+    # A rollback removes the service that the failed deployment has added.
+    is_removed = history.spec(run.service, run.ended_s + _NOTICE_S) is None
+    return is_lost or is_switched_off or is_removed or spec.is_sidecar
 
 
 def _judge_stop(history: History, run: Run, spec: Spec, at_s: float) -> Iterator[Finding]:
