@@ -31,9 +31,12 @@ _INHERITED_PROXIES = "those of the last leader"
 class DelayedStops:
     """The delayed stops of tasks. The barrier treats a node that leaves like such a task."""
 
-    def __init__(self, assignments: Assignments, nodes: NodeRegistry) -> None:
+    def __init__(
+        self, assignments: Assignments, nodes: NodeRegistry, silent_nodes: Callable[[], list[str]]
+    ) -> None:
         self._assignments = assignments
         self._nodes = nodes
+        self._silent_nodes = silent_nodes
         self._barrier = StopBarrier()
         self._changed = asyncio.Event()  # set when the barrier's next deadline may have changed
         self._leaving: dict[str, asyncio.Event] = {}  # set when the node may stop its containers
@@ -65,17 +68,20 @@ class DelayedStops:
     def start_delays(self, holds: Iterable[DelayedStop]) -> None:
         """Start the delays, after the batch that takes the tasks out of the nodes' tables."""
         self._batches += 1
-        alike: dict[tuple[Topics, PossibleProxies, float], list[str]] = {}
+        alike: dict[tuple[Topics, PossibleProxies, float, frozenset[str]], list[str]] = {}
+        unawaited = cache(partial(self._unawaited_nodes, cache(self._silent_nodes)))
         for hold in holds:
-            key = hold.topics, hold.proxies, max(hold.linger_s, self._drain_of(hold))
+            task = self._assignments.index.tasks.get(hold.task_id)
+            skipped = unawaited(task.service_id) if task else frozenset()
+            key = hold.topics, hold.proxies, max(hold.linger_s, self._drain_of(hold)), skipped
             alike.setdefault(key, []).append(hold.task_id)
         waits, now = cache(self._unconfirmed), event_loop_time()
-        for (topics, proxies, drain_s), tasks in alike.items():
+        for (topics, proxies, drain_s, skipped), tasks in alike.items():
             polled = proxies.service_id if proxies.networks else ""
             wait_s = partial(self._on_confirmed, tasks, drain_s, proxies)
             is_routed = proxy_network.NETWORK_ID in topics
             self._barrier.delay_stops(
-                tasks, waits(topics), now, wait_s, polled, is_routed=is_routed
+                tasks, waits(topics, skipped), now, wait_s, polled, is_routed=is_routed
             )
         for node_id in self._newly_leaving:
             topics = self._assignments.feed.node_topics(node_id)
@@ -191,13 +197,24 @@ class DelayedStops:
         )
         return max(NOTICE_S, drain_s) if is_listed else drain_s
 
-    def _unconfirmed(self, topics: Topics) -> dict[str, int]:
+    def _unawaited_nodes(self, silent: Callable[[], list[str]], service_id: str) -> frozenset[str]:
+        """Return the silent nodes, if no task of the service is left to take requests.
+
+        The other nodes' visitors then get no answer, and a wait would only prolong that.
+        """
+        if not silent():
+            return frozenset()
+        tasks = self._assignments.index.tasks_of_service(service_id)
+        is_served = any(task.status.is_up and task.desired_state.to_run for task in tasks)
+        return frozenset(() if is_served else silent())
+
+    def _unconfirmed(self, topics: Topics, skipped: Container[str] = ()) -> dict[str, int]:
         """Return node id -> number of the assignment that the node still has to apply."""
         waits = {}
         for node_id, node in self._users(topics):
             # Complete assignments that are still to be sent will have the next number.
             last = node.sent if self._assignments.is_subscribed(node_id) else node.sent + 1
-            if node.applied < last:
+            if node.applied < last and node_id not in skipped:
                 waits[node_id] = last
         return waits
 

@@ -134,7 +134,17 @@ async def test_a_rollback_does_not_wait_for_a_bystander(cluster):
     cluster["w1"].freeze_daemon()
     await asyncio.sleep(3)
     await cluster.shoal("service rollback --detach web")
-    await cluster.until(lambda: images(cluster) == ["web:1"], 15)
+    await cluster.until(lambda: images(cluster) == ["web:1"], 5)
+
+
+async def test_a_stop_waits_for_a_bystander_while_another_replica_serves(cluster):
+    await cluster.shoal(f"{CREATE} --replicas 2 --constraint node.role==manager web:1")
+    cluster["w1"].freeze_daemon()
+    await asyncio.sleep(3)
+    await cluster.shoal("service scale --detach web=1")
+    await asyncio.sleep(8)
+    assert len(cluster.running("web")) == 2
+    await cluster.until(lambda: len(cluster.running("web")) == 1, 5)
 
 
 async def test_the_slot_on_a_silent_node_is_updated_last(cluster):
