@@ -145,6 +145,26 @@ async def test_a_rotation_that_fails_by_itself_is_rolled_back(cluster):
     assert [process.read("/run/secrets/key") for process in cluster.running("web")] == ["good"]
 
 
+@pytest.mark.parametrize("image", ["web:2", "web:crashes", "web:unhealthy"])
+async def test_the_rollback_of_a_stack_brings_back_the_file_of_a_secret(cluster, image):
+    def write(image, token):
+        web = f"{{image: '{image}', secrets: [token], deploy: {{replicas: 2}}}}"
+        compose = f"services: {{web: {web}}}\nsecrets: {{token: {{file: token.txt}}}}"
+        cluster.write({"compose.yaml": compose, "token.txt": token})
+
+    def running():
+        return [(one.image, one.read("/run/secrets/token")) for one in cluster.running("shop_web")]
+
+    write("web:1", "first")
+    await cluster.shoal("stack deploy shop")
+    write(image, "second")
+    await cluster.shoal("stack deploy --detach shop")
+    await cluster.until(lambda: (image, "second") in running(), 10)
+    await asyncio.sleep(20)
+    await cluster.shoal("stack rollback shop")
+    assert running() == [("web:1", "first")] * 2
+
+
 async def test_parallelism_0_replaces_all_replicas_together(cluster):
     await cluster.shoal(f"{CREATE} --replicas 3 --update-parallelism 0 web:1")
     await cluster.shoal(f"{UPDATE} --image web:slow web")
