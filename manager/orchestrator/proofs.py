@@ -1,7 +1,7 @@
 """Marks the revisions of a service that have worked. Does no I/O.
 
 A revision is proven once all of its replicas have served. Replicas that lack a node are left out,
-but one has to have served. After an update that has tolerated failures, half of them suffice: one
+but one has to have served. After an update that has tolerated failures, most of them suffice: one
 bad node would otherwise tie the way back to an ever older revision. A failure within the `monitor`
 time takes the proof back.
 
@@ -54,7 +54,7 @@ def with_current_proof(context: ServiceContext, task_plan: TaskPlan) -> Service:
             if update.state_of(service) != "completed":
                 return service
             missing += 1
-    if not served or served < missing:
+    if served <= missing:
         return service
     return revisions.with_proof(service, revisions.current_revision(service).number, context.now)
 
@@ -99,7 +99,7 @@ def without_refuted_proof(context: ServiceContext, task_plan: TaskPlan) -> Servi
         for task in slot.tasks
         if task.updated_at <= watched_until and _has_crashed(service, task)
         if matches_spec(task, service, service.spec)
-        if not is_crash_loop(slot, task, context.now)  # the proof does not rest on such a slot
+        if _may_have_counted(context, slot, task)
     ]
     if update.is_trying_spec(service) and update.started_at(service) <= proven_at:
         # An update watches each task from the end of its boot, which may be much later.
@@ -136,11 +136,20 @@ def _has_served(
     crashed = (other for other in slot.tasks if _has_crashed(service, other))
     if not any(matches_spec(other, service, spec) for other in crashed):
         return True
-    watch = max(update.rules_of(service).monitor, _WATCH_MIN)
-    until = task_watch.watch_end(service, task, slot.tasks, watch, context.now)
+    until = task_watch.watch_end(service, task, slot.tasks, _watch(service), context.now)
     if until is not None:
         task_plan.schedule_wakeup(until)
     return until is None
+
+
+def _may_have_counted(context: ServiceContext, slot: Slot, crashed: Task) -> bool:
+    """Whether a proof may rest on `crashed`. In a crash loop, it had to outlast the watch."""
+    has_outlasted = task_watch.watched_time(crashed) >= _watch(context.service)
+    return has_outlasted or not is_crash_loop(slot, crashed, context.now)
+
+
+def _watch(service: Service) -> dt.timedelta:
+    return max(update.rules_of(service).monitor, _WATCH_MIN)
 
 
 def _has_crashed(service: Service, task: Task) -> bool:

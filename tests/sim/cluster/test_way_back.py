@@ -1,6 +1,7 @@
 """A release that has not worked never costs the one that has."""
 
 import asyncio
+import itertools
 
 import pytest
 from msgspec.structs import replace
@@ -26,6 +27,10 @@ NO_ROOM = "--reserve-memory 5120G"
 async def cluster():
     async with web_cluster() as cluster:
         yield cluster
+
+
+def way_back(cluster):
+    return stored(cluster).previous_spec.task_template.container_spec.image.partition("@")[0]
 
 
 async def test_a_fix_for_a_hanging_release_is_rolled_back_to_the_one_that_worked(cluster):
@@ -65,6 +70,19 @@ async def test_a_crash_within_the_monitor_time_takes_the_proof_back(cluster, has
     await cluster.attempt("service update --image web:crashes web")
     await cluster.shoal("service rollback web")
     assert images(cluster) == ["web:1"]
+
+
+async def test_a_run_that_barely_outlasts_the_monitor_time_proves_no_crashing_release(cluster):
+    lives_s = itertools.chain([2], itertools.repeat(8))
+    cluster.registry.push("web:brief", Program())
+    await cluster.shoal(f"{CREATE} web:1")
+    cluster.on_start = lambda process: process.exit_after(next(lives_s), 1)
+    await cluster.attempt("service update --image web:brief web")
+    await cluster.until(lambda: revisions.is_proven(stored(cluster)), 20)
+    await cluster.until(lambda: not images(cluster), 5)
+    await asyncio.sleep(1)
+    await cluster.shoal(f"{UPDATE} --image web:crashes web")
+    assert way_back(cluster) == "web:1"
 
 
 async def test_a_late_crash_loop_takes_no_proof_back(cluster):
@@ -277,11 +295,19 @@ async def test_a_release_during_a_rotation_goes_back_to_the_new_secret(cluster):
     assert [process.read("/run/secrets/key") for process in cluster.running("web")] == ["new"] * 2
 
 
-@pytest.mark.parametrize(("bad_nodes", "target"), [(["w2"], "web:2"), (["w1", "w2"], "web:1")])
+@pytest.mark.parametrize(
+    ("options", "bad_nodes", "target"),
+    [
+        ("", ["w2"], "web:2"),
+        ("", ["w1", "w2"], "web:1"),
+        ("--constraint node.role==worker", ["w2"], "web:1"),
+    ],
+    ids=["two of three", "one of three", "one of two"],
+)
 async def test_a_tolerated_failure_leaves_a_release_proven_if_most_replicas_serve(
-    cluster, bad_nodes, target
+    cluster, options, bad_nodes, target
 ):
-    await cluster.shoal(f"{CREATE} --mode global --update-failure-action continue web:1")
+    await cluster.shoal(f"{CREATE} --mode global --update-failure-action continue {options} web:1")
 
     def crash_there(process):
         if process.image == "web:2" and process.machine.name in bad_nodes:
@@ -294,7 +320,7 @@ async def test_a_tolerated_failure_leaves_a_release_proven_if_most_replicas_serv
     await asyncio.sleep(20)
     assert stored(cluster).revision == completed.revision
     await cluster.shoal(f"{UPDATE} --image web:crashes web")
-    assert stored(cluster).previous_spec.task_template.container_spec.image.startswith(target)
+    assert way_back(cluster) == target
 
 
 async def test_scaling_to_the_present_number_leaves_an_update_paused(cluster):

@@ -55,7 +55,7 @@ PROVEN = {
     "a loop has done a round": ([task("n1", "complete", ran_s=60)], {}),
     "it has outlasted the watch after a crash": ([[CRASHED, SERVES]], {}),
     "only an earlier release has crashed": ([[past("n1", "failed", image="0"), task(age=1)]], {}),
-    "half serve after tolerated failures": ([SERVES, STARTS], {"state": "completed"}),
+    "most serve after tolerated failures": ([SERVES, SERVES, STARTS], {"state": "completed"}),
 }
 UNPROVEN = {
     "one starts": ([SERVES, STARTS], {}),
@@ -78,7 +78,7 @@ UNPROVEN = {
         [past("n1", "complete", ran_s=60)],
         ONCE | {"labels": {ROUTE: "shop.example.com:80"}},
     ),
-    "most fail, although that is tolerated": ([SERVES, STARTS, STARTS], {"state": "completed"}),
+    "half fail, although that is tolerated": ([SERVES, STARTS], {"state": "completed"}),
 }
 
 
@@ -165,6 +165,7 @@ REFUTED = {
     "a crash of the old release": ("", [crash(18, image="1")], True),
     "a stop": ("", [past(age=18)], True),
     "a replica that has never served": ("completed", [SERVES, [CRASHED, crash(18)]], True),
+    "a restart that had outlasted the watch": ("", [[CRASHED, crash(18, ran_s=7)]], False),
     "a crash in a slow boot fails the update": ("updating", [crash(10)], False),
     "but not after its end": ("completed", [crash(10)], True),
 }
