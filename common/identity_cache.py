@@ -7,8 +7,8 @@ from typing import Generic, TypeVar
 A = TypeVar("A")
 T = TypeVar("T")
 
-# Enough for the services of a large stack. Each entry may keep an outdated object in memory.
-_ENTRIES = 256
+# Enough for the services of the largest stack. Each entry may keep an outdated object in memory.
+_ENTRIES = 512
 
 
 class _Same(Generic[A]):

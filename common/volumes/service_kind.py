@@ -6,6 +6,7 @@ docs/reference/stateful-services.md has the rules, and the list of what follows 
 """
 
 import enum
+import functools
 import re
 from collections.abc import Iterable, Mapping
 from pathlib import PurePosixPath
@@ -195,6 +196,7 @@ def may_hide_server(spec: ServiceSpec) -> bool:
     return classify_spec(spec).is_stateful
 
 
+@functools.lru_cache(maxsize=1024)  # each diagnosis asks for each service
 def image_database(image: str) -> DatabaseKind | None:
     """Return the database that the name of `image` shows, whatever a container runs in it."""
     *parents, last = image.partition("@")[0].split("/")

@@ -146,10 +146,16 @@ def ephemeral_paths(
     if not any("--configsvr" in word for word in (*container.command, *container.args)):
         paths.discard("/data/configdb")  # only MongoDB's config servers use it
     for path in sorted({*mounts, *paths}):
-        above = max((one for one in mounts if path.startswith(f"{one}/")), key=len, default="")
-        if reason := _reason(path, mounts.get(path), mounts.get(above)):
+        if reason := _reason(path, mounts.get(path), _mount_above(path, mounts)):
             found[path] = reason
     return found
+
+
+def _mount_above(path: str, mounts: Mapping[str, Mount]) -> Mount | None:
+    while path := path.rpartition("/")[0]:
+        if path in mounts:
+            return mounts[path]
+    return None
 
 
 def ephemeral_database_path(labels: Mapping[str, str], task: Task) -> str:
