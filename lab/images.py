@@ -57,6 +57,8 @@ _HEALTHCHECK = {
     "StartInterval": _SECOND // 20,
 }
 
+Image = tuple[list[bytes], Mapping[str, Any]]  # its layers and its configuration
+
 
 class File(msgspec.Struct, frozen=True):
     """A file in an image layer with the content `data`, or a symbolic link to `link`."""
@@ -140,17 +142,24 @@ def layer(members: Mapping[str, File], directories: tuple[str, ...] = ()) -> byt
 
 def archive(path: Path, reference: str, layers: list[bytes], config: Mapping[str, Any]) -> Path:
     """Write an image archive with uncompressed layers, as `docker save` does. Return its path."""
+    return archive_all(path, {reference: (layers, config)})
+
+
+def archive_all(path: Path, images: Mapping[str, Image]) -> Path:
+    """Like `archive`, for several images by their references. It has each layer only once."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    digests = [hashlib.sha256(data).hexdigest() for data in layers]
-    text = _image_config(digests, config)
-    config_name = hashlib.sha256(text).hexdigest() + ".json"
-    manifest = {
-        "Config": config_name,
-        "RepoTags": [reference],
-        "Layers": [f"{digest}/layer.tar" for digest in digests],
-    }
-    members = {config_name: text, "manifest.json": json.dumps([manifest]).encode()}
-    members |= dict(zip(manifest["Layers"], layers, strict=True))
+    unique = {data for layers, _ in images.values() for data in layers}
+    digests = {data: hashlib.sha256(data).hexdigest() for data in unique}
+    configs, manifest = {}, []
+    contents: dict[str, bytes] = {}
+    for reference, (layers, config) in images.items():
+        text = _image_config([digests[data] for data in layers], config)
+        config_name = hashlib.sha256(text).hexdigest() + ".json"
+        names = [f"{digests[data]}/layer.tar" for data in layers]
+        configs[config_name] = text
+        manifest.append({"Config": config_name, "RepoTags": [reference], "Layers": names})
+        contents.update(zip(names, layers, strict=True))
+    members = {**configs, "manifest.json": json.dumps(manifest).encode(), **contents}
     with tarfile.open(path, "w") as tar:
         for name, data in members.items():
             info = tarfile.TarInfo(name)

@@ -25,6 +25,7 @@
 #   groff-base                 formats the man pages
 #   libfaketime                gives one daemon a wrong clock
 #   musl-tools                 the C library of Alpine, to test its resolver
+#   gcc, lib*-dev              build a program with SQLite and LevelDB, to keep its files in an image's VOLUME
 #   containerd, podman         engines that run containers with shoal-runtime
 #   crun, runc, tini           other OCI runtimes, and an init program for containers
 # With the argument "base", only Python and what a lab needs. With "test", only what `make test` uses. With "vm", also
@@ -86,6 +87,9 @@ if [ "${1:-}" != base ] && [ "${1:-}" != test ]; then
     need mariadbd mariadb-server-core
     need mariadb mariadb-client-core
     need sqlite3 sqlite3
+    need cc gcc
+    [ -e /usr/include/sqlite3.h ] || missing+=(libsqlite3-dev)
+    [ -e /usr/include/leveldb/c.h ] || missing+=(libleveldb-dev)
     need sudo sudo
     [ -x /usr/bin/docker ] || missing+=(docker.io) # Debian's old one, even if the PATH has another
     need dockerd docker.io

@@ -192,6 +192,8 @@ def main() -> int:
                 _record(pair, RECORDED / f"{name}.jsonl")
             if _LIFE_CYCLES in given.kind:
                 _record_life_cycles(RECORDED / f"{_LIFE_CYCLES}.jsonl")
+            if _IMAGE_VOLUMES in given.kind:
+                volume_batches.record()
             return 0
         end = time.monotonic() + given.minutes * 60
         untried = first  # life cycles run when there are enough seeds for full batches

@@ -6,6 +6,8 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from tests.support.finders.compare.image_volumes.shop import traits
+
 NETWORK = "sites"  # one for all projects: daemons make and remove networks one at a time
 GOOD_BUILDS, BROKEN_BUILD = (1, 2, 3), 4
 COPIED_FILE = "/data/copied.php"
@@ -33,6 +35,8 @@ _ACTION_WEIGHTS = {
     "crash": 1,
     "drain": 2,
 }
+_SHOP_ACTION_WEIGHTS = {"release": 5, "rollback": 2, "failed release": 3, "restart": 1, "crash": 2}
+_STOPPING = ("release", "mount", "rollback", "restart")  # these stop the task everywhere
 
 
 class Version(Struct, frozen=True):
@@ -43,7 +47,7 @@ class Version(Struct, frozen=True):
 
 
 class Write(Struct, frozen=True):
-    command: str  # of program.sh
+    command: str  # of program.sh, or "get" for a request to a shop
     path: str
 
 
@@ -62,27 +66,47 @@ class Case(Struct, frozen=True):
     content: str  # of the image's VOLUME
     label: str  # the value of `shoal.volumes`, which is meant for a second, named volume
     steps: tuple[Step, ...]
+    shop: traits.Shop | None = None  # it runs instead of program.sh
 
 
 def generate(seed: int) -> Case:
+    """Two of three seeds give a shop."""
     dice = random.Random(seed)
+    return _shop_case(dice) if seed % 3 else _file_case(dice)
+
+
+def _shop_case(dice: random.Random) -> Case:
+    shop = traits.draw(dice)
+    order_chance = dice.choice([0, 0.5, 0.8, 0.8])
+    steps = [Step("start", Version())]
+    for number in range(1, dice.randint(4, 5)):
+        step = _next_step(dice, steps, _SHOP_ACTION_WEIGHTS)
+        if dice.random() < order_chance:
+            is_late = step.action in _STOPPING and dice.random() < 0.3
+            page = "order-at-stop" if is_late else "order"
+            step = replace(step, write=Write("get", f"/{page}/order-{number}"))
+        steps.append(step)
+    return Case("app", "shop", "", tuple(steps), shop)
+
+
+def _file_case(dice: random.Random) -> Case:
     kind = dice.choice(["app", "app", "app", "database", "redis"])
     content = dice.choice(_CONTENTS[kind])
     label = dice.choice(["", "", "", "", "", "home", "per-node", "shared"]) if kind == "app" else ""
     write_chance = dice.choice([0, 0.7, 0.9] if kind == "redis" else [0, 0, 0.4, 0.7, 0.7])
     steps = [Step("start", Version(mount=dice.choice(["", "", "", *MOUNTS])))]
     for number in range(1, dice.randint(4, 5)):
-        step = _next_step(dice, steps)
+        step = _next_step(dice, steps, _ACTION_WEIGHTS)
         if dice.random() < write_chance:
             step = replace(step, write=dice.choice(_writes(kind, content, step.action, number)))
         steps.append(step)
     return Case(kind, content, label, tuple(steps))
 
 
-def _next_step(dice: random.Random, steps: list[Step]) -> Step:
+def _next_step(dice: random.Random, steps: list[Step], all_weights: dict[str, int]) -> Step:
     version = steps[-1].version
     earlier = [step.version for step in steps if step.version != version]
-    weights = dict(_ACTION_WEIGHTS)
+    weights = dict(all_weights)
     if not earlier:
         del weights["rollback"]
     if any(step.action == "drain" for step in steps):
@@ -100,7 +124,7 @@ def _next_step(dice: random.Random, steps: list[Step]) -> Step:
 def _writes(kind: str, content: str, action: str, number: int) -> list[Write]:
     new_file = DUMP if kind == "redis" else f"/data/upload-{number}"
     writes = [Write("write", new_file)]
-    if action in ("release", "mount", "rollback", "restart"):  # these stop the task everywhere
+    if action in _STOPPING:
         writes.append(Write("write-at-stop", new_file))
     if content in WITH_FILES:
         writes.append(Write("write", f"/data/deep/upload-{number}"))
@@ -112,6 +136,8 @@ def _writes(kind: str, content: str, action: str, number: int) -> list[Write]:
 
 
 def image_name(case: Case, build: int) -> str:
+    if case.shop:
+        return case.shop.image_name(build)
     if case.kind == "redis":
         return f"redis:{REDIS_VERSIONS[build]}"
     return f"{case.content.replace(' ', '-')}:{build}"
@@ -131,6 +157,8 @@ def compose_file(case: Case, version: Version, host: str) -> dict[str, Any]:
         "deploy": deploy,
         **MOUNTS.get(version.mount, {}),
     }
+    if case.shop:
+        service |= {"command": case.shop.command(), "working_dir": traits.VOLUME}
     file = {
         "services": {"main": service},
         "networks": {"default": {"external": True, "name": NETWORK}},
@@ -143,7 +171,8 @@ def compose_file(case: Case, version: Version, host: str) -> dict[str, Any]:
 
 
 def text(case: Case) -> str:
-    lines = [f"{case.kind}; VOLUME: {case.content}; shoal.volumes: {case.label or 'not set'}"]
+    title = f"{case.kind}; VOLUME: {case.content}; shoal.volumes: {case.label or 'not set'}"
+    lines = [case.shop.text() if case.shop else title]
     for number, step in enumerate(case.steps):
         write = f"{step.write.command} {step.write.path}, then " if step.write else ""
         mount = f", mounts {step.version.mount}" if step.version.mount else ""

@@ -3,33 +3,26 @@
 Shoal keeps each written file that Compose or 0.7.0 keeps. All other files are those of 0.6.0, which
 gives each task a new volume. Where nothing was written, it fails no request unless 0.6.0 does.
 Beside an edited file that the image changes, too, the files of its own image may stay.
+A case with a shop has its own judge.
 """
 
 from collections.abc import Iterator, Mapping
 
-from msgspec import Struct
-
 from tests.support.finders.compare.image_volumes import cases
 from tests.support.finders.compare.image_volumes.cases import DUMP, MOUNTS, Case, Step
-
-COMPOSE, KEEPING, RENEWING = ORACLES = ("Compose", "0.7.0", "0.6.0")
-
-
-class Seen(Struct):
-    """The result of a step."""
-
-    files: dict[str, str] = {}  # the last line of each
-    node: str = ""
-    requests: int = 0
-    failed_requests: int = 0
-    waited: bool = False  # no task ran while the node was drained
-    error: str = ""
-    output: str = ""
+from tests.support.finders.compare.image_volumes.seen import (
+    COMPOSE,
+    KEEPING,
+    ORACLES,
+    RENEWING,
+    Seen,
+)
+from tests.support.finders.compare.image_volumes.shop.judge import ShopJudge
 
 
 def compare(case: Case, answers: Mapping[str, list[Seen]], ours: list[Seen]) -> list[str]:
     """Return the faults of the first step that has any, and the output of its commands."""
-    judge = _Judge(case)
+    judge = ShopJudge(case.shop, case.steps) if case.shop else _Judge(case)
     for number, seen in enumerate(ours):
         theirs = {oracle: answers[oracle][number] for oracle in ORACLES}
         everyone = {"Shoal": seen, **theirs}

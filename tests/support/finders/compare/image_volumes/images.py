@@ -6,23 +6,28 @@ from pathlib import Path
 from lab import images
 from tests.support.finders.compare.image_volumes import cases
 from tests.support.finders.compare.image_volumes.cases import BROKEN_BUILD, Case, image_name
+from tests.support.finders.compare.image_volumes.shop.layers import Layers
 
 PROGRAM = Path(__file__).with_name("program.sh").read_bytes()
 
 
-def archives(batch: Iterable[Case], directory: Path) -> list[Path]:
-    """Write each image that a case of `batch` needs."""
-    layers = {}
+def archive(batch: Iterable[Case], directory: Path) -> Path:
+    """Write each image that a case of `batch` needs. Raises LabError."""
+    needed = {}
     for case in batch:
         for step in case.steps:
             build = BROKEN_BUILD if step.action == "failed release" else step.version.build
-            layers[image_name(case, build)] = _layer(case, build)
-    base = images.base_layer()
-    config = {"Entrypoint": ["/bin/program"], "Volumes": {"/data": {}}}
-    return [
-        images.archive(directory / f"{name}.tar", name, [base, layer], config)
-        for name, layer in layers.items()
-    ]
+            needed[image_name(case, build)] = case, build
+    shops = Layers(directory)
+    base, libraries = images.base_layer(), shops.libraries()
+    config = {"Volumes": {"/data": {}}}
+    contents: dict[str, images.Image] = {}
+    for name, (case, build) in needed.items():
+        if case.shop:
+            contents[name] = [base, libraries, shops.release(case.shop, build)], config
+        else:
+            contents[name] = [base, _layer(case, build)], {"Entrypoint": ["/bin/program"], **config}
+    return images.archive_all(directory / "images.tar", contents)
 
 
 def _layer(case: Case, build: int) -> bytes:

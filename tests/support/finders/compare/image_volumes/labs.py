@@ -13,13 +13,13 @@ from lab.cluster import Cluster
 from lab.namespaces import LabError
 from tests.support.finders.compare.image_volumes import images
 from tests.support.finders.compare.image_volumes.cases import NETWORK, Case
-from tests.support.finders.compare.image_volumes.differences import Seen
 from tests.support.finders.compare.image_volumes.projects import (
     DEADLINE_S,
     ComposeProject,
     Project,
     ShoalProject,
 )
+from tests.support.finders.compare.image_volumes.seen import Seen
 from tests.support.finders.release_finder.commands import Shoal, command_line
 from tests.support.lab.hidden_files import hide_from_machines
 
@@ -67,7 +67,7 @@ def play_with_shoal(batch: dict[int, Case], code: Path, *, is_oracle: bool) -> l
 
 def _prepare(cluster: Cluster, batch: dict[int, Case], network_driver: str) -> None:
     cluster.machines[0].api.post("/networks/create", {"Name": NETWORK, "Driver": network_driver})
-    cluster.load(*images.archives(batch.values(), cluster.directory / "images"))
+    cluster.load(images.archive(batch.values(), cluster.directory / "images"))
 
 
 def _play(projects: list[ShoalProject], shoal: Shoal) -> None:

@@ -15,7 +15,7 @@ write-at-stop) echo "/bin/program write $2 '$3'" >/dev/shm/at-stop ;;
 delete) rm -f "$2" ;;
 *)
     [ -e /broken ] && exit 1
-    if [ "$CHECKS_DUMP" ] && [ -e /data/dump.rdb ] && [ "$(format /data/dump.rdb)" -gt "$(format /header)" ]; then
+    if [ "$CHECKS_FILES" ] && [ -e /data/dump.rdb ] && [ "$(format /data/dump.rdb)" -gt "$(format /header)" ]; then
         echo "Can't handle RDB format version $(format /data/dump.rdb)"
         exit 1
     fi

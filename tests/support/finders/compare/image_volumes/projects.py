@@ -19,7 +19,7 @@ from lab.machine import Machine
 from lab.namespaces import LabError
 from tests.support.finders.compare.image_volumes import cases
 from tests.support.finders.compare.image_volumes.cases import Case, Step, Version
-from tests.support.finders.compare.image_volumes.differences import Seen
+from tests.support.finders.compare.image_volumes.seen import Seen
 from tests.support.finders.release_finder.commands import Shoal
 from tests.support.lab.docker_cli import NEWEST_PLUGINS
 from tests.support.lab.hidden_files import laptop_directory
@@ -27,6 +27,7 @@ from tests.support.lab.hidden_files import laptop_directory
 DEADLINE_S = 240  # only what never happens takes this long
 _POLL_S = 1.0
 _BETWEEN_REQUESTS_S = 0.5
+_ATTEMPTS = 3  # of a broken shop, before somebody rolls it back
 
 
 class _Container(NamedTuple):
@@ -38,7 +39,8 @@ class Project(abc.ABC):
     """`seen` has the result of each step that has begun. An error ends the life cycle."""
 
     _label: str  # of containers; its value is the project's name
-    checks_dump = False  # like a real Redis, on whose refusal an oracle would stay down
+    # Whether the program refuses a dump that is too new, or a PID file. Oracles would stay down.
+    checks_files = False
 
     def __init__(self, case: Case, name: str, cluster: Cluster) -> None:
         self.seen: list[Seen] = []
@@ -67,22 +69,27 @@ class Project(abc.ABC):
         step = self._case.steps[number]
         self.seen.append(Seen())
         with self._noting_errors():
-            if step.write:
-                self._exec(self._only(), step.write.command, step.write.path, f"write {number}")
+            if step.write and self._case.shop:
+                self._ask_shop(self._only(), step.write.path)
+            elif step.write:
+                words = step.write.command, step.write.path, f"write {number}"
+                self._exec(self._only(), "/bin/program", *words)
             if step.action == "crash":
                 self._crash()
             elif step.action != "drain":
                 self._change(step)
 
     def finish_step(self) -> None:
-        """Wait until one container is left and ready, and note its files."""
+        """Wait until one container is left and ready, and note what it reads."""
         seen = self.seen[-1]
 
         def has_listed() -> bool:
             container = self._only()
-            lines = self._exec(container, "list").splitlines()
-            seen.files = dict(line.partition("=")[::2] for line in lines)
             seen.node = container.machine.name
+            if self._case.shop:
+                _note_report(seen, self._ask_shop(container, "/report"))
+                return True
+            seen.files = dict(_pairs(self._exec(container, "/bin/program", "list")))
             return "/own" in seen.files
 
         if not seen.error:
@@ -103,6 +110,7 @@ class Project(abc.ABC):
             self._write_file(replace(step.version, build=cases.BROKEN_BUILD))
             with contextlib.suppress(LabError):  # the release finder judges this exit code
                 self._deploy()
+            self._let_crash()
         self._write_file(step.version)
         if step.action == "restart":
             self._restart()
@@ -115,6 +123,9 @@ class Project(abc.ABC):
     def _deploy(self) -> None: ...
 
     @abc.abstractmethod
+    def _let_crash(self) -> None: ...
+
+    @abc.abstractmethod
     def _roll_back(self, version: Version) -> None: ...
 
     @abc.abstractmethod
@@ -122,8 +133,8 @@ class Project(abc.ABC):
 
     def _write_file(self, version: Version) -> None:
         file = cases.compose_file(self._case, version, self._host)
-        if self.checks_dump:
-            file["services"]["main"]["environment"] = {"CHECKS_DUMP": "1"}
+        if self.checks_files:
+            file["services"]["main"]["environment"] = {"CHECKS_FILES": "1"}
         (self._directory / "compose.yaml").write_text(json.dumps(file))
 
     def _crash(self) -> None:
@@ -141,9 +152,16 @@ class Project(abc.ABC):
             raise LabError(f"{len(containers)} containers run")
         return containers[0]
 
+    def _ask_shop(self, container: _Container, path: str) -> list[tuple[str, str]]:
+        answer = self._exec(container, "wget", "-qO-", f"http://127.0.0.1:8000{path}")
+        pairs = _pairs(answer)
+        if pairs[-1:] != [("end", "")]:
+            raise LabError(f"the shop does not answer: {answer.strip()}")
+        return pairs[:-1]
+
     def _exec(self, container: _Container, *words: str) -> str:
         api = container.machine.api
-        body = {"Cmd": ["/bin/program", *words], "AttachStdout": True, "Tty": True}
+        body = {"Cmd": words, "AttachStdout": True, "Tty": True}
         made = api.post(f"/containers/{container.id}/exec", body)
         return str(api.post(f"/exec/{made['Id']}/start", {"Tty": True}) or "")
 
@@ -160,11 +178,26 @@ class Project(abc.ABC):
             self.seen[-1].error = str(error)
 
 
+def _pairs(text: str) -> list[tuple[str, str]]:
+    return [line.partition("=")[::2] for line in text.splitlines()]
+
+
+def _note_report(seen: Seen, pairs: list[tuple[str, str]]) -> None:
+    values = {name: value for name, value in pairs if name != "row"}
+    seen.rows = sorted(value for name, value in pairs if name == "row")
+    seen.damage = values.pop("error", "")
+    seen.process = values.pop("process")
+    seen.files = values
+
+
 class ComposeProject(Project):
     _label = "com.docker.compose.project"
 
     def _deploy(self) -> None:
         self._run("up", "--detach", "--pull", "never")
+
+    def _let_crash(self) -> None:
+        """Compose restarts one container, so further attempts change nothing."""
 
     def _roll_back(self, version: Version) -> None:
         self._deploy()
@@ -194,11 +227,22 @@ class ShoalProject(Project):
         self, case: Case, name: str, cluster: Cluster, shoal: Shoal, *, is_oracle: bool
     ) -> None:
         super().__init__(case, name, cluster)
-        self.checks_dump = case.kind == "redis" and not is_oracle
+        self.checks_files = not is_oracle
+        self._is_oracle = is_oracle
         home = self._directory.with_name(f"home-{name}")
         self._shoal = shoal.within(self._directory, {"HOME": str(home)})
         self._api = cluster.machines[0].api
         self._deployments: dict[Version, int] = {}
+
+    def finish_step(self) -> None:
+        super().finish_step()
+        with self._noting_errors():
+            self.seen[-1].spare_volumes = sorted(
+                volume["Name"]
+                for machine in self._cluster.machines
+                for volume in machine.api.get("/volumes", filters={"name": [self._name]})["Volumes"]
+                if volume["Name"].startswith(f"{self._name}_") and "." in volume["Name"]
+            )
 
     def remove(self) -> None:
         with self._noting_errors():
@@ -213,6 +257,21 @@ class ShoalProject(Project):
 
     def _deploy(self) -> None:
         self._run("deploy", "--resolve-image", "never")
+
+    def _let_crash(self) -> None:
+        if not self._case.shop or self._is_oracle:
+            return
+        image = cases.image_name(self._case, cases.BROKEN_BUILD)
+        attempts = set()
+
+        def has_crashed_enough() -> bool:
+            for task in self._api.get("/tasks", filters={"service": [f"{self._name}_main"]}):
+                is_broken = task["Spec"]["ContainerSpec"]["Image"] == image
+                if is_broken and task["Status"]["State"] == "failed":
+                    attempts.add(task["ID"])
+            return len(attempts) >= _ATTEMPTS
+
+        wait_until(has_crashed_enough, "the release crashes again", DEADLINE_S, _POLL_S)
 
     def _roll_back(self, version: Version) -> None:
         self._run("rollback", "--to", str(self._deployments[version]))
