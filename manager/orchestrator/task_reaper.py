@@ -59,6 +59,8 @@ def expired_tasks(slot: Slot, limit: int, max_attempts: int) -> list[Task]:
         keep = max(keep, 1)
     expired = history[: max(len(history) - keep, 0)]
     holders = _file_holders(slot, history) if expired else set()
+    if expired and keep:  # one that has outlived the attempts of a release has the latest logs
+        holders.add(max(reversed(history), key=lambda task: task.status.timestamp).id)
     if expired and not runs:  # the next start needs the files of the last one that was stopped
         holders.update([task.id for task in history if task.was_stopped and task.status.ran_s][-1:])
     return [task for task in expired if task.id not in holders]

@@ -1,5 +1,7 @@
 """Checks that old tasks are removed in small steps, so that other work does not have to wait."""
 
+import datetime as dt
+
 import pytest
 from msgspec.structs import replace
 
@@ -96,3 +98,18 @@ def test_a_release_that_keeps_crashing_leaves_the_files_of_the_one_before() -> N
     ]
     slot = slot_of(good, first, *crashed, build.task(broken, id="next", state=TaskState.RUNNING))
     assert expired_tasks(slot, 5, 0) == list(slot.tasks[1:6])
+
+
+@pytest.mark.parametrize(
+    ("limit", "expired"), [(3, ["t1", "t2"]), (1, [f"t{n}" for n in range(5)])]
+)
+def test_a_task_that_has_outlived_a_crashing_release_stays_for_its_logs(limit, expired) -> None:
+    def crashed(number: int, minute: int) -> Task:
+        time = dt.datetime(2026, 1, 1, 0, minute, tzinfo=dt.UTC)
+        status = TaskStatus(state=TaskState.FAILED, timestamp=time)
+        return build.task(web, id=f"t{number}", status=status, desired=TaskState.SHUTDOWN)
+
+    web = build.service("web")
+    history = [crashed(number, minute) for number, minute in enumerate([9, 1, 2, 3, 4])]
+    slot = slot_of(web, *history, build.task(web, id="next", state=TaskState.RUNNING))
+    assert [task.id for task in expired_tasks(slot, limit, 0)] == expired
