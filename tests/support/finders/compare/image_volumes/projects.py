@@ -141,10 +141,14 @@ class Project(abc.ABC):
         def pid() -> int:
             return int(machine.api.get(f"/containers/{container_id}/json")["State"]["Pid"])
 
-        machine, container_id = self._only()
+        def is_noticed() -> bool:
+            # Releases up to 0.8.0 may delete the container at once.
+            return container not in self.containers() or pid() != killed
+
+        machine, container_id = container = self._only()
         killed = pid()
         machine.exec("kill", "-9", str(killed))
-        wait_until(lambda: pid() != killed, "the crash is noticed", DEADLINE_S, _POLL_S)
+        wait_until(is_noticed, "the crash is noticed", DEADLINE_S, _POLL_S)
 
     def _only(self) -> _Container:
         containers = self.containers()
