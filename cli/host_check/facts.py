@@ -12,6 +12,7 @@ MODULES = {
     "nf_tables": "CONFIG_NF_TABLES",
     "nf_conntrack": "CONFIG_NF_CONNTRACK",
     "nf_nat": "CONFIG_NF_NAT",
+    "nft_fib_ipv4": "CONFIG_NFT_FIB_IPV4",
     "macvlan": "CONFIG_MACVLAN",
     "wireguard": "CONFIG_WIREGUARD",
 }
