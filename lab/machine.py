@@ -105,10 +105,14 @@ class Machine(Namespaces):
         `code` is the directory with the packages of another release (default: those of this
         project). Raises LabError, and DaemonEnded if the daemon ends at once.
         """
+        self.launch_daemon(code)
+        wait_until(self._answers, f"{self.name}: the API answers", deadline_s)
+
+    def launch_daemon(self, code: Path | None = None) -> None:
+        """Do the same as `start_daemon`, but do not wait for the API."""
         self.boot()
         if self.daemon is None:
             self._launch(code or _PROJECT)
-        wait_until(self._answers, f"{self.name}: the API answers", deadline_s)
 
     def stop_daemon(self, deadline_s: float = 30) -> None:
         """Stop the daemon with SIGTERM, and wait until it has ended. Its containers keep running.

@@ -28,6 +28,7 @@ from common.host.memory_tuning import (
     import_aiohttp_without_authorities,
     trim_heap,
 )
+from common.host.python_calls import missing_calls
 from common.ids import IdGenerator
 from common.version import VERSION
 from common.wire.http_proxies import effective_proxies
@@ -64,7 +65,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         log.setup(settings.log_level)
         if os.geteuid() != 0:
             raise Forbidden("shoald must run as root: it makes namespaces, mounts and networks")
-        if not (hasattr(os, "memfd_create") and hasattr(os, "P_PIDFD")):
+        if missing_calls():
             raise Invalid(
                 f"{sys.executable} was built for old kernels and lacks system calls, as conda's "
                 "Python does: install shoald with the distribution's, /usr/bin/python3"

@@ -13,6 +13,9 @@ from common.model.proxy_network import PORTS, PROXY
 
 Port = Mapping[str, Any]
 
+# By the container's port. A request would tell more, but databases count it as an attack.
+_SCHEMES = dict.fromkeys((80, 3000, 8000, 8080), "http") | dict.fromkeys((443, 8443), "https")
+
 
 def fetch_trial_ports(client: Client) -> list[Port]:
     """Open and return the ports of the trial cluster. Any other cluster has none."""
@@ -35,12 +38,13 @@ def _describe(port: Port) -> str:
     name = f"{port['Owner']}: port {port['Port']}"
     if "Error" in port:
         return f"WARNING: {name}/{port['Protocol']} is not open on this computer: {port['Error']}"
-    scheme = port["Protocol"]
-    if scheme == "tcp":
-        scheme = "https" if port["Port"] in (443, 8443) else "http"
+    if port["Protocol"] != "tcp":
+        return f"{name} is at {port['Protocol']}://127.0.0.1:{port['LocalPort']}"
     if port["Owner"] == PROXY:  # the proxy needs a route's host name in the URL
+        scheme = "https" if port["Port"] == PORTS[1] else "http"
         return f"routes are at {route_url(scheme, 'HOST', [port])}"
-    return f"{name} is at {scheme}://127.0.0.1:{port['LocalPort']}"
+    known = _SCHEMES.get(port.get("TargetPort", port["Port"]))  # a supervisor of 0.8.0 names none
+    return f"{name} is at {f'{known}://' if known else ''}127.0.0.1:{port['LocalPort']}"
 
 
 def route_url(scheme: str, name: str, ports: Sequence[Port]) -> str:

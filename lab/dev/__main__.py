@@ -1,6 +1,7 @@
 """The steps of `shoal dev` outside of the namespaces. The command may not import the lab."""
 
 import contextlib
+import json
 import os
 import signal
 import socket
@@ -8,8 +9,12 @@ import sys
 import time
 from pathlib import Path
 
+import msgspec
+
 from common import trial_cluster
+from common.config import HttpProxyConfig, load_config
 from lab.dev import requirements
+from lab.dev.proxies import loopback_warning
 from lab.dev.sandbox import NotOurs, Sandbox
 from lab.namespaces import LabError
 
@@ -21,22 +26,31 @@ _NETWORK = (
     "--port-driver=builtin",
     "--copy-up=/etc",
 )
-_DIRECTORY_BYTES_MAX = 85  # the path of a socket has at most 107
 
 
-def _check(sandbox: Sandbox, *, is_demo: bool) -> None:
-    if complaint := requirements.complaint(is_demo=is_demo):
+def _check(sandbox: Sandbox, config: Path | None) -> None:
+    """Raise LabError with all that is missing. Print a warning in any case."""
+    complaint = requirements.complaint(sandbox.directory, is_demo=False)
+    if warning := loopback_warning(_proxy_settings(sandbox, config), os.environ):
+        print(f"WARNING: {warning}", file=sys.stderr)
+    if complaint:
         raise LabError(complaint)
-    if len(os.fsencode(sandbox.directory)) > _DIRECTORY_BYTES_MAX:
-        raise LabError(
-            f"{sandbox.directory} is too long for sockets; set XDG_DATA_HOME to a shorter path"
-        )
 
 
-def _launch(sandbox: Sandbox) -> None:
+def _proxy_settings(sandbox: Sandbox, config: Path | None) -> HttpProxyConfig:
+    if config:
+        return load_config(config).proxies
+    try:
+        stored = json.loads((sandbox.directory / trial_cluster.DESCRIPTION).read_bytes())
+        return msgspec.convert(stored["settings"]["proxies"], HttpProxyConfig)
+    except (OSError, KeyError, ValueError):
+        return HttpProxyConfig()
+
+
+def _launch(sandbox: Sandbox, config: Path | None) -> None:
     """Start the supervisor unless it runs, and wait until it answers."""
     if not sandbox.is_running:
-        _check(sandbox, is_demo=False)
+        _check(sandbox, config)
     log = sandbox.directory / trial_cluster.LOG
     with sandbox.locked():
         if not sandbox.is_running:
@@ -56,7 +70,8 @@ def _accepts(path: Path) -> bool:
 
 
 def _demo(sandbox: Sandbox) -> int:
-    _check(sandbox, is_demo=True)
+    if complaint := requirements.complaint(sandbox.directory, is_demo=True):
+        raise LabError(complaint)
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     with sandbox.locked():
@@ -79,7 +94,9 @@ def main() -> None:
     try:
         match sys.argv[1:]:
             case ["launch"]:
-                _launch(sandbox)
+                _launch(sandbox, None)
+            case ["launch", config]:
+                _launch(sandbox, Path(config))
             case ["kill"]:
                 with sandbox.locked():
                     sandbox.kill()

@@ -5,10 +5,10 @@ import sys
 from pathlib import Path
 
 from common import trial_cluster
+from common.trial_cluster import CLUSTER
 from lab.cluster import Cluster
 from lab.dev import supervisor
 from lab.dev.network import run_program
-from lab.dev.sandbox import CLUSTER
 from lab.machine import DaemonEnded
 from lab.namespaces import LabError
 
@@ -28,7 +28,7 @@ def main() -> None:
             if entry.is_symlink() and entry.name not in _KEPT_IN_RUN:
                 entry.unlink()
         os.environ.pop("XDG_RUNTIME_DIR")
-        os.environ[trial_cluster.DAEMON_VARIABLE] = "1"
+        os.environ[trial_cluster.DAEMON_VARIABLE] = directory
         if role == "demo":
             from lab import demo
 

@@ -23,6 +23,7 @@ class Target(NamedTuple):
 
     machine: str
     stack: str
+    port: int  # that of the container
     loopback: str = ""
 
 
@@ -32,18 +33,18 @@ def choose_targets(services: Listing, containers: Mapping[str, Listing]) -> dict
     for machine, listed in containers.items():
         for service in services:
             spec = service["Spec"]
-            target = Target(machine, (spec.get("Labels") or {}).get(_STACK, ""))
+            stack = (spec.get("Labels") or {}).get(_STACK, "")
             for port in (service.get("Endpoint") or {}).get("Ports") or ():
                 if port.get("PublishedPort") and port.get("PublishMode") != "host":
                     key = Key(port["Protocol"], port["PublishedPort"], spec["Name"])
-                    targets.setdefault(key, target)
+                    targets.setdefault(key, Target(machine, stack, port.get("TargetPort", 0)))
         for container in listed:
             labels = container.get("Labels") or {}
             owner = labels.get(_SERVICE) or container["Names"][0].lstrip("/")
             for port in container.get("Ports") or ():
                 if port.get("PublicPort") and ":" not in port["IP"]:
                     loopback = port["IP"] if port["IP"].startswith("127.") else ""
-                    target = Target(machine, labels.get(_STACK, ""), loopback)
+                    target = Target(machine, labels.get(_STACK, ""), port["PrivatePort"], loopback)
                     targets.setdefault(Key(port["Type"], port["PublicPort"], owner), target)
     return targets
 

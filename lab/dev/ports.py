@@ -68,9 +68,14 @@ class Ports:
             self._moved.update(pairs)
 
     def use(self, machines: Sequence[Machine]) -> None:
-        """Send new connections only to `machines`, and prefer the first ones."""
+        """Send new connections only to `machines`, and prefer those that have run longest.
+
+        A machine that has just returned may not serve yet.
+        """
         with self._lock:
-            self._containers = {m.name: self._containers.get(m.name, []) for m in machines}
+            names = [machine.name for machine in machines]
+            kept = {name: listed for name, listed in self._containers.items() if name in names}
+            self._containers = kept | {name: [] for name in names if name not in kept}
         self.refresh()
 
     def refresh(self) -> list[dict[str, Any]]:
@@ -129,6 +134,7 @@ class Ports:
     def _open(self, key: Key, target: Target) -> dict[str, Any]:
         protocol, port, owner = key
         row = {"Owner": owner, "Stack": target.stack, "Protocol": protocol, "Port": port}
+        row["TargetPort"] = target.port
         if target.loopback and protocol != "tcp":
             return row | {"Error": f"publish it without {target.loopback}"}
         if key not in self._listeners:

@@ -1,15 +1,19 @@
 """Finds all that this computer lacks for a trial cluster.
 
-It uses only the standard library, because `make demo` runs it before it installs anything.
+It needs no installed package, because `make demo` runs it before it installs anything.
 """
 
+import json
 import os
 import pwd
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+
+from common import trial_cluster
+from common.host.python_calls import missing_calls
 
 _INSTALL = {"apt": "apt install", "dnf": "dnf install", "pacman": "pacman -S"}
 # Program -> its package for each of these package managers
@@ -27,6 +31,9 @@ _IDS = 65536  # images use ids up to that of nobody
 _FIRST_ID = 100_000
 _SWITCHES = ("user/max_user_namespaces", "kernel/unprivileged_userns_clone")
 _TUN = "/dev/net/tun"
+_DIRECTORY_BYTES_MAX = 85  # the path of a socket has at most 107
+_PROBE = Path(__file__).with_name("probe.py")
+_PROBE_S = 60
 
 
 def search_path() -> str:
@@ -34,7 +41,7 @@ def search_path() -> str:
     return f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
 
 
-def complaint(*, is_demo: bool) -> str:
+def complaint(directory: Path, *, is_demo: bool) -> str:
     """Return one message with all that is missing, or ""."""
     unused = ("slirp4netns", "haproxy") if is_demo else ("busybox",)
     programs = [
@@ -42,10 +49,16 @@ def complaint(*, is_demo: bool) -> str:
         for program in _PACKAGES
         if program not in unused and not shutil.which(program, path=search_path())
     ]
-    missing = []
+    missing = [*_missing_python()]
     if programs:
         missing.append(describe_programs(programs, next(filter(shutil.which, _INSTALL), "")))
-    missing += [*_missing_ids(), *_missing_namespaces(), *_missing_cgroup()]
+    ids, namespaces = [*_missing_ids()], [*_missing_namespaces()]
+    missing += [*ids, *namespaces, *_missing_cgroup()]
+    if len(os.fsencode(directory)) > _DIRECTORY_BYTES_MAX:
+        missing.append(f"a shorter path than {directory}, for sockets: set XDG_DATA_HOME")
+    if not namespaces:
+        has_rootlesskit = not ids and {"rootlesskit", "newuidmap"}.isdisjoint(programs)
+        missing += _try_namespaces(directory, has_rootlesskit=has_rootlesskit)
     if not is_demo and not os.access(_TUN, os.R_OK | os.W_OK):
         missing.append(f"access to {_TUN}: sudo modprobe tun && sudo chmod 666 {_TUN}")
     if not missing:
@@ -60,6 +73,22 @@ def describe_programs(programs: Sequence[str], package_manager: str) -> str:
     column = list(_INSTALL).index(package_manager)
     packages = " ".join(_PACKAGES[program][column] for program in programs)
     return f"{', '.join(programs)}: sudo {_INSTALL[package_manager]} {packages}"
+
+
+def describe_refusals(refusals: Mapping[str, str], directory: Path) -> Iterator[str]:
+    """Name what `probe.py` could not do, and the remedies."""
+    if modules := [part for part in refusals if part != "directory"]:
+        yield (
+            f"{', '.join(modules)} in the kernel ({refusals[modules[0]]}): sudo modprobe -a "
+            f"{' '.join(modules)}; if that does not help, boot your distribution's newest kernel "
+            "(on WSL: wsl --update)"
+        )
+    if "directory" in refusals:
+        yield (
+            f"a directory that can hold containers, which {directory} cannot "
+            f"({refusals['directory']}): set XDG_DATA_HOME to one of yours on a local, "
+            "ordinary file system, such as ext4, XFS or btrfs"
+        )
 
 
 def range_to_add(table: str, name: str, uid: int) -> str:
@@ -99,6 +128,37 @@ def parent_cgroup() -> Path | None:
             if line.startswith("0::/"):
                 return top / line.removeprefix("0::/")
     return None
+
+
+def _missing_python() -> Iterator[str]:
+    if calls := missing_calls():
+        yield (
+            f"a Python with {', '.join(calls)}, which {sys.executable} lacks, as conda's does. "
+            "Uninstall Shoal, and run in its clone: pipx install --python /usr/bin/python3 ."
+        )
+
+
+def _try_namespaces(directory: Path, *, has_rootlesskit: bool) -> list[str]:
+    """Run `probe.py`. A probe that is slow or cannot run proves nothing.
+
+    Ubuntu allows user namespaces to rootlesskit, but not to `unshare`. So `unshare` serves only
+    where rootlesskit cannot, to let one message name as much as possible.
+    """
+    existing = next(path for path in (directory, *directory.parents) if os.path.isdir(path))
+    command = ["unshare", "--mount", "--net", sys.executable, "-I", str(_PROBE), str(existing)]
+    if os.geteuid() != 0:
+        as_root = ["rootlesskit"] if has_rootlesskit else ["unshare", "--user", "--map-root-user"]
+        command = [*as_root, *command]
+    environment = os.environ | {"PATH": search_path()}
+    try:
+        done = subprocess.run(
+            command, capture_output=True, text=True, env=environment, timeout=_PROBE_S, check=False
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return []
+    if done.returncode != 0:  # if the start fails too, it shows the error of rootlesskit
+        return []
+    return [*describe_refusals(json.loads(done.stdout), directory)]
 
 
 def _missing_ids() -> Iterator[str]:
@@ -162,4 +222,4 @@ def _read(path: str) -> str:
 if __name__ == "__main__":
     if sys.platform != "linux":
         sys.exit("The demo needs Linux: run it in a virtual machine, such as Lima's.")
-    sys.exit(complaint(is_demo=True) or 0)
+    sys.exit(complaint(Path(trial_cluster.directory()).with_name("demo"), is_demo=True) or 0)

@@ -3,6 +3,7 @@
 import contextlib
 import fcntl
 import os
+import pwd
 import secrets
 import shutil
 import signal
@@ -15,6 +16,7 @@ from typing import IO
 import msgspec
 
 from common.disk import atomic_files
+from common.trial_cluster import CLUSTER, USER_VARIABLE
 from lab import process
 from lab.api import wait_until
 from lab.dev import requirements
@@ -22,7 +24,6 @@ from lab.namespaces import LabError
 from lab.process import Process
 
 ROOTLESSKIT = "rootlesskit"  # the directory of its sockets
-CLUSTER = "cluster"  # the lab's prefix, and so the directory of its machines
 _MARK = "created-by-shoal-dev"  # without this file, nothing in a directory is deleted
 _CODE = Path(__file__).resolve().parents[2]
 # With a namespace for processes, the kernel ends all machines when their supervisor ends.
@@ -125,10 +126,16 @@ class Sandbox:
             return
         members = process.tree(record.process) if record.process.alive else set()
         for member in members:
-            member.signal(signal.SIGKILL)
-        for member in members:
-            if not member.wait(_END_S):
-                raise LabError(f"process {member.pid} of the trial cluster does not end")
+            # This has to work with a Python that lacks pidfds. A process whose security profile
+            # refuses the signal ends with its namespace.
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                if member.alive:
+                    os.kill(member.pid, signal.SIGKILL)
+        wait_until(
+            lambda: not any(member.alive for member in members),
+            "the processes of the trial cluster end",
+            _END_S,
+        )
         if record.cgroup:
             wait_until(lambda: _remove_cgroup(record.cgroup), f"{record.cgroup} is empty", _END_S)
         self._record_file.unlink()
@@ -191,6 +198,7 @@ def _environment() -> dict[str, str]:
     environment.pop("NOTIFY_SOCKET", None)  # the daemons are no services of systemd
     environment["PATH"] = requirements.search_path()
     environment["XDG_RUNTIME_DIR"] = requirements.runtime_directory()
+    environment[USER_VARIABLE] = pwd.getpwuid(os.geteuid()).pw_name
     environment.setdefault("SHOAL_LAB_PATIENCE", "20")  # the lab's deadlines are meant for tests
     return environment
 

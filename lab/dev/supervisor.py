@@ -8,10 +8,11 @@ import contextlib
 import json
 import signal
 import socketserver
+import subprocess
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -38,24 +39,42 @@ class Supervisor:
         self._cluster = cluster
         self._link = directory / trial_cluster.API_SOCKET
         self._changing = threading.Lock()
-        # In the order of their starts: a machine that has just returned may not serve yet.
-        self._running: list[Machine] = []
+        self._is_stopping_all = threading.Event()
+        # The machines that are switched on, also while their daemons restart
+        self._on: frozenset[Machine] = frozenset()
+        self._switching = threading.Lock()  # no daemon restarts after its machine is switched off
+        self._linked = ""  # the name of the machine to which the socket leads
         self.ports = Ports(cluster, directory / ROOTLESSKIT / "api.sock")
 
     def answer(self, request: dict[str, Any]) -> dict[str, Any]:
         """Carry out a request, and return the state of machines and ports."""
-        if request["Action"] != "status":
+        if request["Action"] == "stop" and not request.get("Names"):
+            self._stop_all()
+        elif request["Action"] != "status":
             with self._changing:
                 self._change(request)
         machines = [
-            {"Name": m.name, "IsRunning": m.daemon is not None} for m in self._cluster.machines
+            {"Name": m.name, "IsRunning": m in self._on, "HasDaemon": m.daemon is not None}
+            for m in self._cluster.machines
         ]
-        return {"Machines": machines, "Ports": self.ports.refresh()}
+        return {"Machines": machines, "Socket": self._linked, "Ports": self.ports.refresh()}
+
+    def restart_daemons(self) -> None:
+        """Start each daemon again that has ended, as systemd does on a real machine."""
+        with self._switching:
+            ended = [machine for machine in self._on if machine.daemon is None]
+            self._cluster.each(_restart, ended)
+
+    def _stop_all(self) -> None:
+        self._is_stopping_all.set()  # a start that the user has given up may still wait
+        with self._changing:
+            self._is_stopping_all.clear()
+            self._stop(self._cluster.machines)
 
     def _change(self, request: dict[str, Any]) -> None:
         named = list(dict.fromkeys(map(self._cluster.machine, request.get("Names", ()))))
         if request["Action"] == "stop":
-            self._stop(named or self._cluster.machines)
+            self._stop(named)
         elif named:
             self._start(named)
         else:
@@ -71,7 +90,7 @@ class Supervisor:
             )
         settings = SETTINGS | (cluster.settings if settings is None else settings)
         if settings != cluster.settings:
-            if any(machine.daemon for machine in cluster.machines):
+            if self._on:
                 raise LabError("--config has other settings than before; first run: shoal dev stop")
             cluster.settings = settings
             for machine in cluster.machines:
@@ -80,14 +99,24 @@ class Supervisor:
         self._start(cluster.machines)
 
     def _start(self, machines: Sequence[Machine]) -> None:
-        cluster = self._cluster
         try:
-            cluster.each(_boot, machines)
-            if all(machine.daemon for machine in cluster.machines):  # others may lack a quorum
+            self._cluster.each(self._switch_on, machines)
+            if self._on.issuperset(self._cluster.machines):  # others may lack a quorum
                 self._form_cluster()
         finally:
-            started = [m for m in machines if m.daemon and m not in self._running]
-            self._use([*self._running, *started])
+            self._lead_to_machines()
+
+    def _switch_on(self, machine: Machine) -> None:
+        with self._switching:
+            if machine.daemon is None:  # start it here, so that the user sees why it ends
+                self._on -= {machine}
+        try:
+            _boot(machine)
+            machine.start_daemon()
+        finally:
+            with self._switching:
+                if machine.daemon:
+                    self._on |= {machine}
 
     def _form_cluster(self) -> None:
         """Let the machines that are in no cluster join, and wait until all are ready."""
@@ -98,7 +127,7 @@ class Supervisor:
         new = [machine for machine, state in states.items() if state == "inactive"]
         if new == cluster.machines:
             cluster.init(new.pop(0))
-        wait_until(lambda: bool(cluster.leader()), "a manager leads", 30)
+        self._wait(lambda: bool(cluster.leader()), "a manager leads")
         leader = cluster.leader()
 
         def join(machine: Machine) -> None:
@@ -106,7 +135,12 @@ class Supervisor:
             cluster.join(machine, role, leader)
 
         cluster.each(join, new)
-        wait_until(lambda: all(map(self._has_settled, cluster.machines)), "all nodes are ready", 30)
+        self._wait(lambda: all(map(self._has_settled, cluster.machines)), "all nodes are ready")
+
+    def _wait(self, condition: Callable[[], bool], what: str) -> None:
+        wait_until(lambda: self._is_stopping_all.is_set() or condition(), what, 30)
+        if self._is_stopping_all.is_set():
+            raise LabError("the trial cluster was stopped meanwhile; run: shoal dev start")
 
     def _has_settled(self, machine: Machine) -> bool:
         swarm = _swarm(machine)
@@ -116,22 +150,26 @@ class Supervisor:
         return all(n["Status"]["State"] == "ready" for n in nodes if n["ID"] == swarm["NodeID"])
 
     def _stop(self, machines: Sequence[Machine]) -> None:
-        self._use([machine for machine in self._running if machine not in machines])
+        with self._switching:
+            self._on -= set(machines)
+        self._lead_to_machines()
         self._cluster.each(_shut_down, machines)
 
-    def _use(self, machines: list[Machine]) -> None:
-        self._running = machines
+    def _lead_to_machines(self) -> None:
+        """Lead the ports to the machines that are on, and the socket to their first manager."""
+        machines = [machine for machine in self._cluster.machines if machine in self._on]
         if machines:
-            chosen = next(filter(_is_manager, machines), machines[0])
+            chosen = next(filter(_may_be_manager, machines), machines[0])
             new = self._link.with_suffix(".new")
             new.unlink(missing_ok=True)
             new.symlink_to(chosen.api.path.relative_to(self._link.parent))
             new.replace(self._link)
+            self._linked = chosen.name
         self.ports.use(machines)
 
 
 def serve(cluster: Cluster, directory: Path) -> None:
-    """Answer requests and follow the published ports, until the process is killed."""
+    """Answer requests, and look after daemons and published ports, until the process is killed."""
     for record in cluster.directory.glob("*/init.json"):  # their ids are of an earlier namespace
         record.unlink()
     cluster.each(Machine.halt)
@@ -157,10 +195,11 @@ def serve(cluster: Cluster, directory: Path) -> None:
     threading.Thread(target=server.serve_forever, daemon=True).start()
     while True:
         time.sleep(_REFRESH_S)
-        try:
-            supervisor.ports.refresh()
-        except (LabError, OSError) as error:
-            print(f"cannot update the ports: {error}", file=sys.stderr)
+        for step in (supervisor.restart_daemons, supervisor.ports.refresh):
+            try:
+                step()
+            except (LabError, OSError, subprocess.CalledProcessError) as error:
+                print(f"{step.__qualname__} has failed: {error}", file=sys.stderr)
 
 
 def _boot(machine: Machine) -> None:
@@ -168,7 +207,13 @@ def _boot(machine: Machine) -> None:
     # Bind mounts with `rslave` propagation need a shared root mount, as systemd sets up.
     machine.exec("mount", "-n", "--make-rshared", "/")
     network.add_default_route(machine)
-    machine.start_daemon()
+
+
+def _restart(machine: Machine) -> None:
+    if machine.init is None:  # more than the daemon has ended
+        machine.halt()
+        _boot(machine)
+    machine.launch_daemon()
 
 
 def _shut_down(machine: Machine) -> None:
@@ -184,8 +229,11 @@ def _swarm(machine: Machine) -> dict[str, Any]:
     return swarm
 
 
-def _is_manager(machine: Machine) -> bool:
+def _may_be_manager(machine: Machine) -> bool:
+    """A daemon that is starting or locked counts, or the socket would stay away afterwards."""
     try:
-        return bool(_swarm(machine).get("ControlAvailable"))
+        swarm = _swarm(machine)
     except LabError:
-        return False
+        return True
+    is_listed = any(one["NodeID"] == swarm["NodeID"] for one in swarm.get("RemoteManagers") or ())
+    return bool(swarm.get("ControlAvailable")) or is_listed or swarm["LocalNodeState"] == "locked"

@@ -3,8 +3,10 @@
 import contextlib
 import json
 import shutil
+import signal
 import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -46,6 +48,10 @@ SERVERS = (
     f"-https01= -tlsalpn01= -management {ADDRESS}:8055",
 )
 DEPLOY = "cd app; RELEASE={} shoal stack deploy app"
+HOME_ON_AN_OVERLAY = f"""
+cd /run; mkdir lower upper work data; chown {USER}:{USER} upper
+mount -t overlay -o lowerdir=lower,upperdir=upper,workdir=work overlay data
+"""
 GET = "curl -fsS --max-time 30"
 
 
@@ -146,8 +152,13 @@ def test_one_message_names_all_that_is_missing(computer: Computer) -> None:
     (computer.etc / "subuid").write_text("other:100000:65536\n")
     computer.run(["mount", "--bind", "/dev/null", shutil.which("slirp4netns")])
     shutil.chown(computer.cgroup, 0)
+    computer.run(["sh", "-ec", HOME_ON_AN_OVERLAY])
     with leaving_nothing(computer):
-        said = computer.type("shoal dev up", 1)
+        said = computer.type("XDG_DATA_HOME=/run/data https_proxy=127.0.0.1:3128 shoal dev up", 1)
+    assert computer.type("ls -A /run/data") == ""
+    assert "a directory that can hold containers" in said
+    assert "in the kernel" not in said
+    assert "cannot reach the proxy at 127.0.0.1:3128" in said
     assert "slirp4netns: sudo apt install slirp4netns\n" in said
     assert "sudo usermod --add-subuids 165536-231071 user\n" in said
     assert "a cgroup of your own" in said
@@ -217,7 +228,8 @@ def test_two_machines_with_the_same_port_get_two_addresses(computer: Computer) -
         for machine, name, port in (("m2", "shop", 9000), ("m1", "blog", 29000)):
             run(machine, name)
             url = f"http://127.0.0.1:{port}"
-            assert f"{name}: port 9000 is at {url}\n" in computer.type("shoal dev status")
+            said = computer.type("shoal dev status")
+            assert f"{name}: port 9000 is at 127.0.0.1:{port}\n" in said
             wait_for_page(computer, url)
         both = f"{GET} http://127.0.0.1:9000 http://127.0.0.1:29000"
         assert computer.type(both) == "shop\nblog\n"
@@ -238,6 +250,38 @@ def test_bind_mounts_of_the_computers_own_directories(computer: Computer) -> Non
         computer.type(f"{run} /:/host:ro,rslave web:1 test -f /host/home/web-1.tar")
         assert "without root" in computer.type(f"{run} /var/lib/app:/data web:1 true", 125)
         computer.type("shoal dev rm")
+
+
+@pytest.mark.release_check
+def test_the_cluster_behaves_like_one_computer(computer: Computer) -> None:
+    def type_advice(beginning: str) -> str:
+        found = computer.type("shoal why --format json || true")
+        parts = (part for line in found.splitlines() for part in json.loads(line)["RemedyParts"])
+        return computer.type(next(p["Text"] for p in parts if p["Text"].startswith(beginning)))
+
+    def has_container() -> bool:
+        return computer.type("shoal ps -a --format '{{.Names}}' || true") == "mine\n"
+
+    with leaving_nothing(computer):
+        computer.type("shoal dev up; shoal load -i web-1.tar; shoal run -d --name mine web:1")
+        assert "The socket now leads to m2" in computer.type("shoal dev stop m1")
+        nodes = "shoal node ls || true"
+        wait_until(lambda: "Down" in computer.type(nodes), "m1 is down", 90, 2)
+        assert type_advice("tail")
+        assert "The socket" not in type_advice("shoal dev start m1")
+        assert has_container()
+
+        [daemon] = (one for one in process.tree(computer.init) if is_daemon_of("m1", one))
+        daemon.signal(signal.SIGKILL)
+        assert daemon.wait(30)
+        wait_until(has_container, "the daemon of m1 answers again", 60)
+        computer.type("shoal dev rm")
+
+
+def is_daemon_of(machine: str, candidate: process.Process) -> bool:
+    with contextlib.suppress(OSError):
+        return f"/{machine}/shoald.toml" in Path(f"/proc/{candidate.pid}/cmdline").read_text()
+    return False
 
 
 @pytest.mark.release_check

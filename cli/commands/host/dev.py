@@ -21,7 +21,6 @@ from common import trial_cluster
 _CODE = Path(__file__).resolve().parents[3]
 _LAB = (sys.executable, "-m", "lab.dev")
 _OWN_SETTINGS = ("hostname", "hosts", "state_dir", "run_dir", "cgroup_root", "cgroup_parent")
-_STOPPED = "The trial cluster is stopped, and keeps its data. To go on: shoal dev start"
 
 _machines_argument = click.argument("names", metavar="[MACHINE]...", nargs=-1)
 
@@ -51,7 +50,7 @@ def up(machines: int | None, config: Path | None) -> None:
     ports and routes answer at 127.0.0.1. It is not meant for production.
     """
     _check_computer()
-    _start(Count=machines, Settings=_read_settings(config) if config else None)
+    _start(config, Count=machines, Settings=_read_settings(config) if config else None)
     host, variable = default_host()
     export = f"export SHOAL_HOST={shlex.quote(trial_cluster.host())}"
     if host == trial_cluster.host():
@@ -68,7 +67,7 @@ def up(machines: int | None, config: Path | None) -> None:
 def start(names: tuple[str, ...]) -> None:
     """Start stopped machines (default: all)."""
     _require_cluster()
-    _start(Names=names)
+    _start(None, Names=names)
 
 
 @dev.command()
@@ -76,12 +75,18 @@ def start(names: tuple[str, ...]) -> None:
 def stop(names: tuple[str, ...]) -> None:
     """Shut machines down (default: all), and keep their data."""
     _require_cluster()
-    state = trial_control.ask("stop", Names=names)
+    try:
+        state = trial_control.ask("stop", Names=names)
+    except (CliError, OSError) as error:
+        if names:
+            raise
+        click.echo(f"WARNING: the machines are switched off without a shutdown: {error}", err=True)
+        state = None
     if state and any(machine["IsRunning"] for machine in state["Machines"]):
         _show(state)
         return
     _run_lab("kill")
-    click.echo(_STOPPED)
+    _show_stopped()
 
 
 @dev.command()
@@ -91,7 +96,7 @@ def status() -> None:
     if state := trial_control.ask("status"):
         _show(state)
     else:
-        click.echo(_STOPPED)
+        _show_stopped()
 
 
 @dev.command()
@@ -99,6 +104,8 @@ def rm() -> None:
     """Delete the trial cluster, with its images and volumes."""
     _check_computer()
     has_existed = trial_cluster.exists()
+    if has_existed:
+        click.echo("Deleting the trial cluster. With large images, this takes a while.", err=True)
     _run_lab("remove")
     click.echo("The trial cluster is deleted." if has_existed else "There is no trial cluster.")
 
@@ -145,23 +152,45 @@ def _read_settings(path: Path) -> dict[str, Any]:
     return settings
 
 
-def _start(**fields: object) -> None:
-    _run_lab("launch")
+def _start(config: Path | None, **fields: object) -> None:
+    _run_lab("launch", *([str(config.absolute())] if config else []))
     state = trial_control.ask("start", **fields)
     if state is None:
         raise CliError("the trial cluster was stopped meanwhile; run: shoal dev start")
     _show(state)
 
 
-def _run_lab(step: str) -> None:
-    if subprocess.run([*_LAB, step], cwd=_CODE, check=False).returncode != 0:
+def _run_lab(*step: str) -> None:
+    if subprocess.run([*_LAB, *step], cwd=_CODE, check=False).returncode != 0:
         raise click.exceptions.Exit(1)  # it has printed its error
 
 
 def _show(state: dict[str, Any]) -> None:
-    rows = [(m["Name"], "running" if m["IsRunning"] else "stopped") for m in state["Machines"]]
-    click.echo(fmt.table(("MACHINE", "STATE"), rows))
+    machines = state["Machines"]
+    click.echo(fmt.table(("MACHINE", "STATE"), [(m["Name"], _state_of(m)) for m in machines]))
     show_ports(state["Ports"])
+    linked = state.get("Socket")  # a supervisor of 0.8.0 does not say
+    if linked and linked != (first := machines[0]["Name"]):
+        click.echo(
+            f"The socket now leads to {linked}. What `docker compose` and `run` have made on "
+            f"{first} stays there, and shows again when {first} runs as a manager."
+        )
+
+
+def _state_of(machine: dict[str, Any]) -> str:
+    if not machine["IsRunning"]:
+        return "stopped"
+    return "running" if machine.get("HasDaemon", True) else "restarting its daemon"
+
+
+def _show_stopped() -> None:
+    if Path(trial_cluster.directory(), trial_cluster.DESCRIPTION).exists():
+        click.echo("The trial cluster is stopped, and keeps its data. To go on: shoal dev start")
+    else:
+        click.echo(
+            "The trial cluster has no machines: it is only partly created or deleted. To finish "
+            "that, run `shoal dev up` or `shoal dev rm`."
+        )
 
 
 def _ends_at_logout() -> bool:

@@ -1,6 +1,7 @@
 """Finds out who has sent a request, from the connection on which it came."""
 
 import asyncio
+import os
 import pwd
 import socket
 import ssl
@@ -11,6 +12,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from common import trial_cluster
 from common.asyncio_tasks import read_in_thread
 from common.errors import Forbidden
 from common.model.access_control import ALL_STACKS, AccessRole, Caller
@@ -69,8 +71,10 @@ async def _at_other_end(transport: asyncio.Transport) -> Caller | str:
     if raw.family != socket.AF_UNIX:
         return _admin((transport.get_extra_info("peername") or ("",))[0], "address")
     _, uid, _ = struct.unpack("iII", raw.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    if uid == 0:
+        return _admin(os.environ.get(trial_cluster.USER_VARIABLE, "root"), "user")
     # In a thread, because the names of users may come from a directory server.
-    return _admin(await read_in_thread(_user_name, uid) if uid else "root", "user")
+    return _admin(await read_in_thread(_user_name, uid), "user")
 
 
 def _common_name(name: Any) -> str:

@@ -1,5 +1,7 @@
 """The decisions of `shoal dev` that need no namespaces."""
 
+import os
+import signal
 import subprocess
 from pathlib import Path
 from unittest.mock import Mock
@@ -7,10 +9,17 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner
 
+from cli.client import trial_control
+from cli.client.errors import CliError
 from cli.main import shoal
+from common.config import HttpProxyConfig
 from lab import __main__ as lab_command
+from lab import process
 from lab.cluster import Cluster
+from lab.dev import requirements
+from lab.dev import sandbox as sandboxes
 from lab.dev.port_plan import Target, choose_targets
+from lab.dev.proxies import loopback_warning
 from lab.dev.requirements import describe_programs, range_to_add
 from lab.dev.sandbox import Sandbox
 from lab.namespaces import LabError
@@ -44,15 +53,15 @@ def test_missing_programs_come_with_their_packages(package_manager: str, advice:
 
 def test_a_host_port_leads_to_its_container_and_an_ingress_port_to_the_first_machine() -> None:
     ports = [
-        {"Protocol": "udp", "PublishedPort": 53, "PublishMode": "ingress"},
+        {"Protocol": "udp", "PublishedPort": 53, "TargetPort": 5353, "PublishMode": "ingress"},
         {"Protocol": "tcp", "PublishedPort": 81, "PublishMode": "host"},
     ]
     services = [{"Spec": {"Name": "dns"}, "Endpoint": {"Ports": ports}}]
-    published = {"IP": "127.0.0.1", "PublicPort": 81, "Type": "tcp"}
+    published = {"IP": "127.0.0.1", "PrivatePort": 80, "PublicPort": 81, "Type": "tcp"}
     container = {"Names": ["/admin"], "Ports": [{"PrivatePort": 53, "Type": "udp"}, published]}
     assert choose_targets(services, {"m2": [], "m1": [container]}) == {
-        ("udp", 53, "dns"): Target("m2", ""),
-        ("tcp", 81, "admin"): Target("m1", "", "127.0.0.1"),
+        ("udp", 53, "dns"): Target("m2", "", 5353),
+        ("tcp", 81, "admin"): Target("m1", "", 80, "127.0.0.1"),
     }
 
 
@@ -120,5 +129,51 @@ def test_an_interrupted_rm_leaves_no_half_of_a_cluster_to_start(
         with pytest.raises(KeyboardInterrupt):
             sandbox.remove()
     assert not (data / "dev/cluster").exists()
+    assert "partly created or deleted" in CliRunner().invoke(shoal, "dev status").output
     assert dev_rm() == 0
     assert not data.exists()
+
+
+def test_stop_needs_neither_the_supervisor_nor_pidfds(data: Path, monkeypatch) -> None:
+    sandbox = create(data / "dev", "cluster/lab.json")
+    with subprocess.Popen(["sleep", "60"]) as child:
+        record = sandboxes._Record(sandboxes._boot_id(), process.of(child.pid), "")
+        process.record(sandbox._record_file, record)
+        monkeypatch.delattr(os, "pidfd_open")
+        monkeypatch.setattr(trial_control, "ask", Mock(side_effect=CliError("no answer")))
+        monkeypatch.setattr("cli.commands.host.dev._run_lab", lambda _: sandbox.kill())
+        result = CliRunner().invoke(shoal, "dev stop")
+        assert child.poll() == -signal.SIGKILL
+    assert result.exit_code == 0
+    assert "without a shutdown: no answer" in result.stderr
+    assert "keeps its data" in result.stdout
+
+
+def test_one_message_has_the_python_the_kernel_and_the_directory(tmp_path, monkeypatch) -> None:
+    refusals = '{"vxlan": "Unknown device type", "nft_fib_ipv4": "no", "directory": "bad option"}'
+    monkeypatch.setattr(subprocess, "run", Mock(return_value=Mock(returncode=0, stdout=refusals)))
+    monkeypatch.setattr(requirements, "_missing_namespaces", list)
+    monkeypatch.delattr(os, "memfd_create")
+    said = requirements.complaint(tmp_path / ("long" * 22), is_demo=False)
+    assert "a Python with os.memfd_create, which" in said
+    assert "pipx install --python /usr/bin/python3" in said
+    assert "sudo modprobe -a vxlan nft_fib_ipv4;" in said
+    assert "(bad option): set XDG_DATA_HOME" in said
+    assert "a shorter path" in said
+
+
+@pytest.mark.parametrize(
+    ("settings", "environment", "named"),
+    [
+        ({}, {"https_proxy": "http://me:secret@127.0.0.1:3128"}, "https_proxy"),
+        ({}, {"HTTP_PROXY": "localhost:3128"}, "http_proxy"),
+        ({"https": "http://[::1]:3128"}, {}, "proxies.https of --config"),
+        ({"https": "http://192.0.2.1:3128"}, {"https_proxy": "127.0.0.1:3128"}, ""),
+        ({}, {"https_proxy": "127.0.0.1:3128", "no_proxy": "*"}, ""),
+        ({}, {}, ""),
+    ],
+)
+def test_only_a_proxy_that_would_be_used_at_loopback_is_named(settings, environment, named) -> None:
+    said = loopback_warning(HttpProxyConfig(**settings), environment)
+    assert f"name that in {named}," in said if named else said == ""
+    assert "secret" not in said

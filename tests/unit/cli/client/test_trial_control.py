@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from cli.client import hosts, trial_control
 from cli.main import shoal
-from cli.waiting.trial_addresses import route_url
+from cli.waiting.trial_addresses import route_url, show_ports
 from common import trial_cluster
 from tests.unit.cli.fake_daemon import SHOAL, run, served
 
@@ -103,3 +103,23 @@ def test_a_route_gets_a_name_that_browsers_resolve(name: str, url: str) -> None:
     ports = [{"Owner": "shoal-proxy", "Port": 80, "LocalPort": 20080}]
     assert route_url("http", name, ports) == url
     assert route_url("http", name, []) == f"http://{name}"
+
+
+@pytest.mark.parametrize(
+    ("protocol", "target", "scheme"),
+    [("tcp", 80, "http://"), ("tcp", 443, "https://"), ("tcp", 5432, ""), ("udp", 80, "udp://")],
+)
+def test_only_a_port_for_http_gets_its_scheme(protocol, target, scheme, capsys) -> None:
+    port = {"Owner": "x", "Protocol": protocol, "Port": 8080, "LocalPort": 28080}
+    show_ports([port | {"TargetPort": target}])
+    assert capsys.readouterr().out == f"x: port 8080 is at {scheme}127.0.0.1:28080\n"
+
+
+@pytest.mark.parametrize("linked", ["m1", "m2"])
+def test_a_stop_says_when_the_socket_has_moved(monkeypatch, linked: str) -> None:
+    os.makedirs(trial_cluster.directory())
+    machines = [{"Name": name, "IsRunning": name == linked} for name in ("m1", "m2")]
+    state = {"Machines": machines, "Ports": [], "Socket": linked}
+    monkeypatch.setattr(trial_control, "ask", lambda *_, **__: state)
+    said = CliRunner().invoke(shoal, ["dev", "stop", "m1" if linked == "m2" else "m2"]).output
+    assert ("The socket now leads to" in said) == (linked == "m2")
