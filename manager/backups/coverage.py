@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from common import trial_cluster
 from common.errors import Conflict, NotFound
 from common.model.backups import (
     CLUSTER,
@@ -381,8 +382,9 @@ def _unnamed(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
 def _gaps(view: View, service: Service) -> Iterator[tuple[str, str, bool]]:
     """Yield each place of `service` without a backup, the reason, and whether the user wants it."""
     binds = local_volumes.data_bind_mounts(service.spec.task_template)
+    is_own = bool(trial_cluster.own_directory())  # such as the user's source, on the computer
     for path in dict.fromkeys(mount.source.rstrip("/") for mount in binds):
-        yield path, "it is a bind mount; use a named volume", False
+        yield path, "it is a bind mount; use a named volume", is_own
     yield from _unnamed(view, service)
     for mount in cluster_volumes.cluster_mounts(service.spec.task_template):
         if not mount.read_only:

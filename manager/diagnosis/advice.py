@@ -6,10 +6,11 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from common.model.node import Node
-from common.model.remedy import OR, Words, command, join_remedies, shell_command
+from common.model.remedy import OR, Words, command, join_remedies
 from common.model.service import Service
 from common.protocol.problem import Problem
 from common.reason_codes import Reason
+from manager.diagnosis import machine_advice
 from manager.queries.nodes import hostname_or_id
 from manager.specs import defaults, extensions
 from manager.specs.local_volumes import has_local_data
@@ -58,20 +59,15 @@ def service_update_command(service: Service, *flags: object) -> Words:
 
 def start_node_remedy(node: Node) -> Words:
     """Return the way to get a node back that is down."""
+    name = hostname_or_id(node)
     if node.status.reason is Reason.NODE_LEFT:
-        return f"let {hostname_or_id(node)} join again"
+        return f"let {name} join again"
     if node.status.reached_by:
         return (
-            f"{hostname_or_id(node)} runs, and other nodes reach it: repair the network between "
-            "it and "
-            "the leader; see there: " + shell_command("journalctl", "-u", "shoald")
+            f"{name} runs, and other nodes reach it: repair the network between it and the "
+            "leader; see there: " + machine_advice.show_log(name)
         )
-    return (
-        f"start {hostname_or_id(node)}; if it runs, see there: "
-        + shell_command("systemctl", "status", "shoald")
-        + "; "
-        + shell_command("journalctl", "-u", "shoald")
-    )
+    return machine_advice.start_or_examine(name)
 
 
 def scale_down_remedies(service: Service, missing: int) -> tuple[Words, ...]:

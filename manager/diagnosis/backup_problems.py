@@ -14,6 +14,7 @@ from common.model.service import Service
 from common.protocol.problem import Problem
 from manager.backups import coverage, schedule
 from manager.backups.repository import find_backup_plan
+from manager.diagnosis import machine_advice
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.queries.nodes import hostname_or_id
 from manager.specs.local_volumes import volume_record_names
@@ -90,7 +91,7 @@ def _room_problems(snapshot: ClusterSnapshot, volume: coverage.CoveredVolume) ->
         remedy=f"give {name} a larger disk"
         + OR
         + f"free space on {name}; to see what takes it, run there: "
-        + command("system", "df", "--verbose"),
+        + machine_advice.on_machine(name, command("system", "df", "--verbose")),
     )
 
 

@@ -88,9 +88,7 @@ def _problems(snapshot: ClusterSnapshot, deployments: Sequence[Deployment]) -> I
     if latest.failed_at is not None:
         yield _bad_release(deployments, _HAS_FAILED, [latest.error], latest.failed_at)
         return
-    again = "deploy again, adding the same -f options as before: " + command(
-        "stack", "deploy", latest.stack
-    )
+    again = "deploy again: " + command("stack", "deploy", latest.stack)
     is_undone = latest.state == FAILED and _has_undone_itself(view, latest)
     back = [] if is_undone else ways_back.of_stack(deployments)
     reasons = [latest.error or format_names(left), held and f"not deployed: {format_names(held)}"]

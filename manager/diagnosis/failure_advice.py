@@ -11,6 +11,7 @@ from common.model.remedy import OR, Words, command, guess, shell_command
 from common.model.service import Service
 from common.model.task import SECOND, Task, TaskState
 from common.reason_codes import Reason
+from manager.diagnosis import machine_advice
 from manager.diagnosis.advice import format_names, service_update_command
 from manager.diagnosis.placement_advice import dynamic_ports_remedy
 from manager.orchestrator.tight_updates import STOP_FIRST_SETTING
@@ -116,7 +117,7 @@ def _not_started(service: Service, task: Task, node: str) -> tuple[Words, ...]:
             if named and not is_proxy_task(task)
             else ()
         )
-        find = shell_command("ss", "-tulpn")
+        find = machine_advice.find_port_user(node)
         return f"stop the program that has the port on {node}; to find it: " + find, *other
     if reason is Reason.HAPROXY_MISSING:
         image = service_update_command(service, "--image", "haproxy:lts")
@@ -129,7 +130,10 @@ def _not_started(service: Service, task: Task, node: str) -> tuple[Words, ...]:
             "start a manager that has the image" + OR + "deploy again, or share the image again",
         )
     if reason is Reason.REGISTRY_UNREACHABLE:
-        return (f"check the image's name, and whether {node} can reach its registry",)
+        way = f"check the image's name, and whether {node} can reach its registry"
+        if machine_advice.is_trial():
+            way += ". It reaches no registry or proxy at this computer's 127.0.0.1, or by IPv6"
+        return (way,)
     if reason is Reason.REGISTRY_RATE_LIMITED:
         login = service_update_command(service, "--with-registry-auth")
         return (
@@ -146,7 +150,4 @@ def _not_started(service: Service, task: Task, node: str) -> tuple[Words, ...]:
         ), image
     if reason is Reason.IMAGE_MISSING:
         return (image,)
-    return (
-        f"correct what the error names; {node} logs more: "
-        + shell_command("journalctl", "-u", "shoald"),
-    )
+    return (f"correct what the error names; {node} logs more: " + machine_advice.show_log(node),)

@@ -5,9 +5,10 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 
 from common.model.node import Node, NodeState, Role
-from common.model.remedy import OR, Words, command
+from common.model.remedy import OR, Words, command, join_remedies
 from common.protocol.problem import Problem
 from common.reason_codes import Reason
+from manager.diagnosis import machine_advice
 from manager.diagnosis.advice import format_names
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.node_problems import full_disk_warnings
@@ -53,7 +54,8 @@ def manager_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
             ),
             remedy=free
             + (_AFTER_ADDRESS_CHANGE if moved else "")
-            + "start the other managers. If they run, check the network and firewalls between them "
+            + machine_advice.start_machines("the other managers")
+            + ". If they run, check the network and firewalls between them "
             "and this one: they may have a leader that it cannot reach. If they are permanently "
             "lost, see what one of the remaining managers has: "
             + command("swarm", "init", "--force-new-cluster", "--dry-run"),
@@ -72,13 +74,13 @@ def manager_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     hung = [names.get(one.node_id, one.node_id) for one in voters if one.disk_hangs]
     silent = [name for name in lost if name not in (*full, *hung)]
     reasons = [f"{name} has no space for its Raft log" for name in full]
-    ways = [f"free space on {format_names(full)}"] if full else []
+    ways: list[Words] = [f"free space on {format_names(full)}"] if full else []
     if hung:
         reasons += (f"{name} answers, but its disk hangs or is too slow" for name in hung)
         ways.append(f"check the disk and the kernel's log of {format_names(hung)}")
     if silent:
         reasons.append(f"no contact with {', '.join(silent)}")
-        ways.append(f"start {format_names(silent)}")
+        ways.append(machine_advice.start_machines(format_names(silent), *silent))
     down = {node.id for node in nodes if node.status.state is NodeState.DOWN}
     counts = Counter(names.values())  # a machine that has joined again has two entries
     typed = [name if counts[name] < 2 else id for id, name in zip(lost_ids, lost, strict=True)]
@@ -88,7 +90,7 @@ def manager_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         reasons=tuple(reasons),
         nodes=tuple(lost_ids),
         caused_by=lost_ids[0] if len(lost_ids) == 1 and lost_ids[0] in down else "",
-        remedy=", and ".join(ways)
+        remedy=join_remedies(", and ", ways)
         + OR
         + "promote other nodes in their place, after: "
         + command("node", "demote", *typed),
@@ -119,7 +121,7 @@ def _too_few_managers(count: int, nodes: Sequence[Node]) -> Iterator[Problem]:
         text, lost = "there is one manager", "it"
     elif count == 2:
         text, lost = "there are two managers", "either one"
-        way = way if chosen else "add a third: " + command("node", "add", "--manager", "HOST")
+        way = way if chosen else "add a third: " + machine_advice.add_third_manager()
     else:
         return
     reason = f"if {lost} fails, nothing can be changed, and no task moves to another node"

@@ -7,14 +7,15 @@ from functools import partial
 from common.legacy_messages import taken_port
 from common.model.cluster import Cluster
 from common.model.node import Node, NodeState, Role
-from common.model.remedy import OR, Words, command, join_remedies, shell_command, upgrade_remedy
+from common.model.remedy import OR, Words, command, join_remedies, upgrade_remedy
 from common.model.service import Service
 from common.model.task import Task
+from common.model.volume import is_bind_record_name
 from common.protocol.problem import Problem
 from common.reason_codes import Reason
 from common.release_versions import is_compatible
 from manager.ca import revocation
-from manager.diagnosis import constraint_advice
+from manager.diagnosis import constraint_advice, machine_advice
 from manager.diagnosis.advice import REASONS_MAX, format_names, start_node_remedy
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.failure_advice import delete_files_remedies
@@ -76,7 +77,7 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
         ways = delete_files_remedies(view, view.find(Task, node_id=node.id))
         ways.append(
             "free space on that machine; nothing has to be restarted. To see what uses it, "
-            "run there: " + command("system", "df", "--verbose")
+            "run there: " + machine_advice.on_machine(name, command("system", "df", "--verbose"))
         )
         yield problem(
             severity="error",
@@ -93,7 +94,7 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
             reason_code=Reason.PORT_TAKEN.value,
             reasons=tuple(taken[:REASONS_MAX]),
             remedy=f"stop the program that has the port on {name}; to find it, run there: "
-            + shell_command("ss", "-tulpn"),
+            + machine_advice.find_port_user(name),
         )
     if others:
         warnings = tuple(others[:REASONS_MAX])
@@ -105,7 +106,7 @@ def check_node(view: View, node: Node) -> Iterator[Problem]:
             remedy=f"run on the copy, not on {node.status.addr}: "
             + command("swarm", "leave", "--force")
             if has_copy
-            else "run on that machine: " + command("check"),
+            else "run on that machine: " + machine_advice.check_machine(name),
         )
 
 
@@ -134,7 +135,8 @@ def _down_problem(view: View, node: Node, install: Words) -> Problem:
     if _is_dropped_manager(view, node):
         start += (
             ". If it and the managers have new addresses, let it join again, which keeps its "
-            "volumes. First run there: " + command("swarm", "leave", "--force")
+            "volumes. First run there: "
+            + machine_advice.on_machine(name, command("swarm", "leave", "--force"))
         )
     if install:
         start = install + OR + start
@@ -181,15 +183,22 @@ def _is_dropped_manager(view: View, node: Node) -> bool:
     )
 
 
-def only_files(view: View, node: Node) -> list[str]:
+def _volumes_only_on(view: View, node: Node) -> list[str]:
     volumes = homes.volumes_only_on(view, node)
+    if machine_advice.is_trial():  # its machines share the computer's directories
+        return [volume for volume in volumes if not is_bind_record_name(volume)]
+    return volumes
+
+
+def only_files(view: View, node: Node) -> list[str]:
+    volumes = _volumes_only_on(view, node)
     return [volume for volume in volumes if not spare_volumes.is_spare(view, volume)]
 
 
 def _if_gone(view: View, node: Node) -> Words:
     if only_files(view, node):
         return _KEEP
-    if homes.volumes_only_on(view, node):
+    if _volumes_only_on(view, node):
         recover = command("node", "recover", unique_name_or_id(view, node.id))
         return f"{spare_volumes.COPY_FROM_OTHERS}: " + recover
     if newer := newer_copies.on_node(view, node.id):

@@ -10,7 +10,6 @@ from common.model.remedy import (
     Words,
     command,
     join_remedies,
-    shell_command,
     split_alternatives,
 )
 from common.model.service import Service
@@ -20,6 +19,7 @@ from common.reason_codes import WAITS_FOR_ROOM, Reason
 from manager.diagnosis import (
     cluster_volume_advice,
     constraint_advice,
+    machine_advice,
     resource_advice,
     sidecar_advice,
     volume_problems,
@@ -243,10 +243,7 @@ def _rights(case: PlacementFailure) -> Advice:
     )
     return Advice(
         (f"it needs {' and '.join(sorted(wanted))}, which is not allowed on {case.node_names}",),
-        (
-            f"on {hostname_or_id(node)}, set service_rights = [{rights}] in shoald.toml, and run: "
-            + shell_command("systemctl", "reload", "shoald"),
-        ),
+        (machine_advice.change_setting(hostname_or_id(node), f"service_rights = [{rights}]"),),
     )
 
 
@@ -261,7 +258,9 @@ def _network_configs(case: PlacementFailure) -> Advice:
         (f"the network configuration {format_names(missing)} is missing on {case.node_names}",),
         (
             f"create it on {hostname_or_id(node)}, with that node's settings: "
-            + join_remedies("; ", create),
+            + join_remedies(
+                "; ", (machine_advice.on_machine(hostname_or_id(node), c) for c in create)
+            ),
         ),
     )
 
@@ -285,12 +284,7 @@ def _encryption(case: PlacementFailure) -> Advice:
     networks = format_names(a.network_name for a in case.task.networks_attachments if a.encrypted)
     return Advice(
         (f"the network {networks} is encrypted, and WireGuard is missing on {case.node_names}",),
-        (
-            f"on {hostname_or_id(case.nodes[0])}, run: "
-            + shell_command("modprobe", "wireguard")
-            + "; "
-            + shell_command("systemctl", "restart", "shoald"),
-        ),
+        (machine_advice.load_module(hostname_or_id(case.nodes[0]), "wireguard"),),
     )
 
 

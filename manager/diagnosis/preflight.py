@@ -24,6 +24,7 @@ from common.protocol.api_socket import DOCKER_SOCKETS
 from common.volumes import service_kind
 from common.volumes.database_table import DATABASE_PORTS
 from manager.deployments.service_order import is_one_time_job
+from manager.diagnosis import machine_advice
 from manager.queries import visibility
 from manager.queries.nodes import hostname_or_id
 from manager.queries.stacks import stack_objects
@@ -45,10 +46,7 @@ _REMEDIES = {
     ),
     FilterKind.PLATFORM: "correct platform:, or use an image for the platform of the nodes",
     FilterKind.RESOURCES: "lower deploy: resources: reservations:, or add a node that has enough",
-    FilterKind.RIGHTS: (
-        "on a node, write service_rights = {rights} in shoald.toml, and run: systemctl reload "
-        "shoald"
-    ),
+    FilterKind.RIGHTS: "{allow}",
 }
 
 
@@ -206,7 +204,8 @@ class _Nodes:
                 nodes = passed
             else:
                 why = rule.explain([self._infos[node.id] for node in nodes])
-                advice = remedy.format(rights=json.dumps(sorted(container.required_privileges)))
+                rights = f"service_rights = {json.dumps(sorted(container.required_privileges))}"
+                advice = remedy.format(allow=str(machine_advice.change_setting("a node", rights)))
                 reasons.append(f"no suitable node ({why}); {advice}")
         return nodes, reasons
 

@@ -9,6 +9,7 @@ from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.model.volume import FAILED_RELEASE, SET_ASIDE, VolumeRecord
 from common.volumes.anonymous_volumes import HELD_PREFIX
+from manager.diagnosis import machine_advice
 from manager.diagnosis.advice import format_names
 from manager.store.view import View
 from manager.verdicts import last_writes
@@ -81,7 +82,7 @@ def _describe(
         yield SetAsideFiles(
             f"runs without {what}; they are in volume {record.id} on {node}{more}",
             f"to list them, run on {node}: "
-            + listing
+            + machine_advice.on_machine(node, listing)
             + OR
             + "if you need none of them: "
             + command("volume", "rm", "--node", node, record.id),

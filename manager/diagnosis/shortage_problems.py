@@ -17,7 +17,7 @@ from common.protocol.problem import Problem
 from common.protocol.shortages import Growth
 from common.reason_codes import Reason
 from common.volumes.service_kind import classify_service
-from manager.diagnosis import ways_back
+from manager.diagnosis import machine_advice, ways_back
 from manager.diagnosis.advice import (
     NAMES_MAX,
     REASONS_MAX,
@@ -223,8 +223,8 @@ def _has_disk_room(node: Node, resources: ResourceReport | None) -> bool:
 
 def _disk_remedies(view: View, node: Node, shortage: Shortage, *, has_room: bool) -> list[Words]:
     larger = f"give {hostname_or_id(node)} a larger disk"
-    usage = f"see on {hostname_or_id(node)} what takes the space: " + command(
-        "system", "df", "--verbose"
+    usage = f"see on {hostname_or_id(node)} what takes the space: " + machine_advice.on_machine(
+        hostname_or_id(node), command("system", "df", "--verbose")
     )
     if (service := _service_of(view, shortage.victim)) is None:
         return [usage, larger]

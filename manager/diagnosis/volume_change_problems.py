@@ -10,7 +10,7 @@ from common.model.task import Task
 from common.model.volume_move_result import VolumeOutcome
 from common.protocol.problem import Problem
 from common.reason_codes import Reason
-from manager.diagnosis import set_aside_files
+from manager.diagnosis import machine_advice, set_aside_files
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.queries.nodes import hostname_or_id, replacement_node
 from manager.store.view import View
@@ -41,7 +41,8 @@ def stalled_change_remedy(view: View, change: change_types.Change) -> Words:
     removal = demote + command("node", "rm", "--force", id)
     if replacement_node(view, id, hostname_or_id(node)) is not None:
         return f"remove the earlier entry of {hostname_or_id(node)}: " + removal
-    return f"start {hostname_or_id(node)}" + OR + "remove it, if it is lost for good: " + removal
+    start = machine_advice.start_machines(hostname_or_id(node), hostname_or_id(node))
+    return start + OR + "remove it, if it is lost for good: " + removal
 
 
 def _failed(view: View, outcome: VolumeOutcome) -> Iterator[Problem]:

@@ -17,6 +17,7 @@ from common.protocol.problem import Problem
 from common.reason_codes import Reason
 from manager.backups.jobs.backup_jobs import find_system_job, is_job_outdated
 from manager.backups.restore import recovery_groups
+from manager.diagnosis import machine_advice
 from manager.diagnosis.advice import service_update_command, start_node_remedy
 from manager.queries import nodes
 from manager.queries.backup_job_template import find_backup_template
@@ -137,7 +138,7 @@ def _choose(
     use += join_remedies("", (way + OR for way in _undo_remedies(view, volume)))
     is_unseen = record.is_outdated and all(copy.generation < record.latest for copy in copies)
     if is_unseen and not all(nodes.is_ready(view, node.id) for node in view.all(Node)):
-        use = "start the other nodes" + OR + use
+        use = machine_advice.start_machines("the other nodes") + OR + use
     start_empty = "start empty: "
     if spare_volumes.is_spare(view, volume):  # a restore would take its whole group back in time
         start_empty = f"{spare_volumes.COPY_FROM_OTHERS}: "
@@ -263,7 +264,11 @@ def _reach_home(view: View, service: Service, known: list[VolumeLocation]) -> Wo
     ]
     again = nodes.replacement_node(view, known[0].node_id, home)
     has_left = node is None or node.status.reason is Reason.NODE_LEFT
-    ways: list[Words] = [f"let {home} join again with its disk" if has_left else f"start {home}"]
+    start = machine_advice.start_machines(home, home)
+    ways: list[Words] = [f"let {home} join again with its disk" if has_left else start]
+    if record.is_bind_mount and machine_advice.is_trial():
+        elsewhere = command("volume", "set-home", volume, "NODE")
+        return ways[0] + OR + "use the same directory from another machine: " + elsewhere
     # Directories, and the volumes of release 0.3.0, have no marks that would show it.
     if again is not None and (record.is_bind_mount or any(c.node_id == again.id for c in others)):
         use = remedies.set_home_commands(view, volume, again.id)
@@ -317,7 +322,9 @@ def _pinned_by_constraints(view: View, service: Service, task: Task) -> Problem 
     is_up = node.status.state is NodeState.READY
     if is_up and node.spec.availability is Availability.ACTIVE:
         return None  # the constraint has the id that the machine had before it joined again
-    remedy = command("node", "activate", typed) if is_up else f"start {name}"
+    remedy = (
+        command("node", "activate", typed) if is_up else machine_advice.start_machines(name, name)
+    )
     plain = [v.name for v in local_volumes.task_volumes(service, task.slot) if v.is_plain]
     if is_up and plain:
         remedy += (

@@ -161,6 +161,9 @@ TESTS = {
     "sim/cluster/test_stopped_stacks.py::"
     "test_stop_and_start_keep_order_files_replicas_and_addresses": ("stack start",),
     "sim/cluster/test_overlapping_tasks.py::test_why_shows_how_to_read_what_was": ("run --rm",),
+    "integration/test_trial_cluster.py::test_the_cluster_behaves": ("dev start", "ps"),
+    "integration/test_trial_cluster.py::test_data_and_ports": ("dev stop", "dev up --machines"),
+    "integration/test_trial_cluster.py::test_an_ordinary_user": ("dev up --config",),
     "unit/cli/commands/monitoring/test_top.py::test_top_restores_the_terminal": ("top",),
     "unit/cli/host_check/test_check.py::test_exit_code_is_1_if_there_is_an_error": ("check",),
     "upgrade/test_node_upgrade.py::test_a_single_manager_passes_each_release": ("node upgrade",),
