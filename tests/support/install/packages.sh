@@ -30,8 +30,8 @@
 #   crun, runc, tini           other OCI runtimes, and an init program for containers
 # With the argument "base", only Python and what a lab needs. With "test", only what `make test` uses. With "vm", also
 # the packages for virtual machines (`lab.vm`); with "vm arm64", also those that emulate a 64-bit Arm processor.
-# With "databases", also RabbitMQ, which only `make database-test` needs. With "php", also PHP-FPM, for
-# `make release-finder`.
+# With "databases", also RabbitMQ, which only `make database-test` needs. With "php", also PHP-FPM and Caddy, for
+# `make release-finder` and `make release-check`.
 set -euo pipefail
 
 missing=()
@@ -104,6 +104,7 @@ if [ "${1:-}" = databases ]; then
 fi
 if [ "${1:-}" = php ]; then
     compgen -G '/usr/sbin/php-fpm*' >/dev/null || missing+=(php-fpm)
+    need caddy caddy
 fi
 if [ "${1:-}" = vm ]; then
     need qemu-system-x86_64 qemu-system-x86
@@ -133,7 +134,7 @@ if [ -n "$(apt-cache show docker-cli 2>/dev/null)" ]; then # a package that is o
     [[ " ${missing[*]} " != *" docker.io "* ]] || missing+=(docker-cli)
 fi
 # Keep Debian from starting these programs as services.
-if printf '%s\n' "${missing[@]}" | grep -qxE 'docker.io|docker-registry|firewalld|haproxy|nginx-light|openssh-server|pebble|php-fpm|postgresql|prometheus|rabbitmq-server|redis-server' && [ ! -e /usr/sbin/policy-rc.d ]; then
+if printf '%s\n' "${missing[@]}" | grep -qxE 'caddy|docker.io|docker-registry|firewalld|haproxy|nginx-light|openssh-server|pebble|php-fpm|postgresql|prometheus|rabbitmq-server|redis-server' && [ ! -e /usr/sbin/policy-rc.d ]; then
     printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d
     chmod +x /usr/sbin/policy-rc.d
     trap 'rm -f /usr/sbin/policy-rc.d' EXIT
