@@ -3,7 +3,11 @@
 from collections.abc import Iterator
 
 from tests.support.finders.cluster_finder.history import NEVER, History, Run, Spec, listed
-from tests.support.finders.cluster_finder.judges.expectations import Finding, has_local_data
+from tests.support.finders.cluster_finder.judges.expectations import (
+    Finding,
+    has_local_data,
+    suitable_nodes,
+)
 
 SCALING = "last replica: scaling down stops it while another one starts"
 UPDATE = "last replica: an update stops it while another one starts"
@@ -52,7 +56,10 @@ def _judge_stop(history: History, run: Run, spec: Spec, at_s: float) -> Iterator
     motive = _motive(history, run, spec, at_s)
     if motive and _starts_first(spec) and (successors := _successors(history, run, at_s)):
         yield Finding(SUCCESSOR, at_s, f"{run} stops before {listed(successors)} serves")
-    slots = spec.replicas or len({run.slot, *(other.slot for other in recent + coming)})
+    # A global service has no slot on a node that was drained a moment ago.
+    suitable = suitable_nodes(spec, history.ends[history.step_at(at_s)])
+    staying = (other for other in recent + coming if other.machine in suitable)
+    slots = spec.replicas or len({run.slot, *(other.slot for other in staying)})
     parallelism = spec.rollback_parallelism if "rollback" in spec.status else spec.parallelism
     if motive in (UPDATE, GLOBAL_UPDATE) and not 0 < parallelism < slots:
         return  # the user has asked for all replicas at once
