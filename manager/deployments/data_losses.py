@@ -131,17 +131,21 @@ def _serving_specs(view: View, stack: str) -> list[ServiceSpec]:
         return [service.spec for service in services]
     specs = []
     for service in services:
-        running = [
-            task
-            for task in view.find(Task, service_id=service.id)
-            if task.desired_state.to_run and task.status.state is TaskState.RUNNING
-        ]
+        tasks = view.find(Task, service_id=service.id)
+        running = [task for task in tasks if _serves(service, task)]
         oldest = min(running, key=lambda task: task.created_at, default=None)
         if oldest is None:
             specs.append(service.spec)
         else:
             specs.append(replace(service.spec, task_template=oldest.spec))
     return specs
+
+
+def _serves(service: Service, task: Task) -> bool:
+    """Whether `task` runs, or has done so until its service was stopped."""
+    if service.stopped_at is not None and task.was_stopped:
+        return task.updated_at >= service.stopped_at
+    return task.desired_state.to_run and task.status.state is TaskState.RUNNING
 
 
 def _with_kept_volumes(view: View, specs: Iterable[ServiceSpec]) -> tuple[ServiceSpec, ...]:

@@ -379,3 +379,22 @@ async def test_a_stopped_sidecar_behind_the_route_of_its_owner_is_no_error():
         said = await output_of(cluster, "why --check")
         assert "shoal stack start shop" in said
         assert "0.0.0.0" not in said
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+async def test_a_failed_rename_of_a_volume_needs_consent_again(is_stopped):
+    def files(image, volume):
+        web = {"image": image, "volumes": [f"{volume}:/files"]}
+        return {"web": web | {"deploy": {"update_config": {"order": "start-first"}}}}
+
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("web:broken", Program(exits_after_s=0.5, exit_code=1, ports=()))
+        await deploy(cluster, "shop", files("web:1", "old"), volumes=["old"])
+        only_process(cluster, "shop_web").write("/files/invoice", "1")
+        broken = files("web:broken", "new")
+        await deploy(cluster, "--accept-losses shop", broken, volumes=["new"], code=1)
+        if is_stopped:
+            await cluster.shoal("stack stop shop")
+        said = await deploy(cluster, "shop", files("web:2", "new"), volumes=["new"], code=1)
+        assert "shop_old" in said
+        assert "--accept-losses" in said
