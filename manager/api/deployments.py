@@ -39,7 +39,7 @@ from common.model.stack_inputs import StackInputs
 from common.model.task import Task
 from common.readiness_verdict import VerdictState
 from common.version import VERSION
-from manager.access import quotas
+from manager.access import quotas, reserved_names
 from manager.access.authorization import authorize_changes
 from manager.api import (
     admission,
@@ -582,6 +582,7 @@ class Deployments:
             keep_scale=keep_scale,
         )
         carried, desired = carried_steps.carry_on(tx, wanted, earlier, spec, desired)
+        desired = reserved_names.with_callers_limits(desired, carried, parts)
         steps += carried
         number = 1 if latest is None else latest.number + 1
         left_out = left_out_services.last_steps(tx, spec, earlier)

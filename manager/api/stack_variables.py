@@ -45,7 +45,7 @@ def inputs_to_store(view: View, old: Stack | None, spec: StackSpec) -> StackInpu
     elif role is not None:  # a stored compose file keeps the limits of its author
         limits = common_stacks(role.stacks, sent.limited_to or role.stacks)
         sent = replace(sent, limited_to=limits or (spec.name,))
-    if left_out_services.find(view, spec):  # their part of the file keeps its author's limits, too
+    if left_out_services.has_any(view, spec):  # their part of the file keeps its author's limits
         limits_before = _file_limits(view, spec.name, stored or StackInputs())
         if limits_before is not None:
             limits = common_stacks(limits_before, sent.limited_to or limits_before)

@@ -2,6 +2,7 @@
 
 A stack has one running deployment, so that one has to have all unfinished steps. A carried step
 keeps the rights of its own sender, and goes back only if that sender has asked for it.
+`manager/access/reserved_names.py` says when the overtaking role adds its limits.
 """
 
 from collections.abc import Collection, Iterable, Sequence

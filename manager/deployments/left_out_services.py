@@ -9,7 +9,7 @@ from common.model import project_mounts
 from common.model.deployment import Deployment, DeploymentStep
 from common.model.service import Service
 from common.model.stack import StackSpec
-from manager.deployments import project_files
+from manager.deployments import history, project_files
 from manager.queries.stacks import stack_objects
 from manager.store.view import View
 
@@ -21,6 +21,15 @@ def find(view: View, spec: StackSpec) -> list[Service]:
     covered = {service.name.lower() for service in spec.services}
     deployed = stack_objects(view, spec.name, Service)
     return [service for service in deployed if service.spec.name.lower() not in covered]
+
+
+def has_any(view: View, spec: StackSpec) -> bool:
+    """Whether `spec` leaves out a service, also one that the last deployment has yet to create."""
+    if spec.left_out is None:
+        return False
+    steps = (step for last in history.list_deployments(view, spec.name)[:1] for step in last.steps)
+    coming = {step.name for step in steps if step.is_pending}
+    return bool(find(view, spec) or coming - {service.name for service in spec.services})
 
 
 def last_steps(

@@ -143,6 +143,66 @@ async def test_a_carried_service_keeps_the_rights_of_its_sender(cluster):
     assert images(cluster) == ["docs:1", "web:3", "worker:2"]
 
 
+def with_agent(file, **settings):
+    """Add a service that shares a script with `web`, and waits for the migration."""
+    mount = {"volumes": ["./run.sh:/run.sh:ro"]}
+    agent = {"image": "agent:1", "depends_on": AFTER_MIGRATION, **mount, **settings}
+    return file | {"web": file["web"] | mount, "agent": agent}
+
+
+@pytest.mark.parametrize(
+    ("exists", "rights", "code", "scripts"),
+    [
+        (False, ["SYS_ADMIN"], 1, []),
+        (False, [], 0, ["of ci"]),
+        (True, ["SYS_ADMIN"], 1, ["first"]),
+        (True, [], 0, ["of the admin"]),
+    ],
+)
+async def test_a_correction_gets_no_file_into_a_carried_service_of_an_admin(
+    cluster, exists, rights, code, scripts
+):
+    if exists:
+        cluster.write({"run.sh": "first"})
+        await deploy(cluster, "shop", with_agent(shop(), cap_add=rights))
+    cluster.write({"run.sh": "of the admin"})
+    await deploy(cluster, "-d shop", with_agent(shop(web=2, migrate="slow"), cap_add=rights))
+    cluster.write({"run.sh": "of ci"})
+    file = with_agent(shop(web=3, migrate="slow"))
+    result = await _as_ci(cluster, "shop web", file)
+    agents = [process for process in cluster.running() if process.image == "agent:1"]
+    assert [process.read("/run.sh") for process in agents] == scripts, result.output
+    assert result.exit_code == code, result.output
+
+
+async def _as_ci(cluster, arguments, file):
+    cluster.write({"compose.yaml": json.dumps({"services": file})})
+    return await cluster.attempt(f"stack deploy {arguments}", caller=deploy_role("shop"))
+
+
+async def test_the_files_of_a_carried_service_stay_protected(cluster):
+    agent = {"image": "agent:1", "depends_on": AFTER_MIGRATION, "configs": ["script"]}
+    services = shop(web=2, migrate="slow") | {"agent": agent | {"cap_add": ["SYS_ADMIN"]}}
+    file = {"services": services, "configs": {"script": {"content": "of the admin"}}}
+    cluster.write({"compose.yaml": json.dumps(file)})
+    await cluster.shoal("stack deploy -d shop")
+    assert not (await _as_ci(cluster, "-d shop web", shop(web=3, migrate="slow"))).exit_code
+    line, ci = "config update shop_script -", deploy_role("shop")
+    said = await output_of(cluster, line, stdin="of ci", caller=ci, code=1)
+    assert "somebody else's deployment needs it" in said
+
+
+async def test_a_carried_service_keeps_the_limits_of_its_author_in_the_stored_file(cluster):
+    def own(web):
+        return {name: shop(web=web, migrate="slow")[name] for name in ("migrate", "web")}
+
+    await deploy(cluster, "blog", own(1))
+    agent = {"image": "agent:1", "depends_on": AFTER_MIGRATION, "cap_add": ["${CAP:-CHOWN}"]}
+    await deploy(cluster, "-d blog", own(2) | {"agent": agent}, caller=deploy_role("blog"))
+    await deploy(cluster, "blog web", own(3))
+    assert "so its limits apply" in await output_of(cluster, "stack env set blog CAP=ALL", code=1)
+
+
 @pytest.mark.parametrize("fault", ["image", "settings"])
 async def test_a_variable_brings_back_no_release_that_has_rolled_itself_back(fault):
     def read_settings(process):
