@@ -17,6 +17,7 @@ from common.model.service import ServiceSpec
 from common.model.stack import StackObjectChange, StackSpec
 from manager.deployments import contents, pinned_versions
 from manager.deployments.contents import DeploymentContents, Sender
+from manager.store.node_version_checks import cluster_supports
 from manager.store.view import View
 
 S = TypeVar("S", ServiceSpec, NetworkSpec, SecretSpec, ConfigSpec)
@@ -51,6 +52,9 @@ def carry_on(
 ) -> Carried:
     """Return what the deployment of `asked` takes over. `wanted` is the result of its rehearsal."""
     if asked.left_out is None or not earlier or earlier[0].state != RUNNING:
+        return Carried((), desired)
+    # An older leader would apply each step with the rights of the last sender.
+    if not cluster_supports(before, "carried_steps"):
         return Carried((), desired)
     running, stored = earlier[0], contents.unpack(earlier[0])
     steps = _unfinished_steps(running, {spec.name for spec in asked.services})

@@ -67,6 +67,7 @@ GATES: dict[str, Gate] = {
     "displaced_variables": Gate(
         "0.9.0", "variables of earlier holders of a name", fields={"Stack": ("displaced",)}
     ),
+    "carried_steps": Gate("0.9.0", "corrections that carry on other services"),
     "container_names": Gate(
         "0.8.0", "container names on external networks", fields={"Network": ("container_names",)}
     ),

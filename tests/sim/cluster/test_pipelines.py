@@ -4,8 +4,10 @@ import asyncio
 import json
 
 import pytest
+from msgspec.structs import replace
 
 from cli.commands.stacks import stack_deploy
+from common.model.cluster import Cluster
 from manager.deployments import history
 from tests.sim.cluster.steps import JOB, deploy, deploy_role, output_of
 from tests.support.cluster.cluster import simulated_cluster
@@ -83,6 +85,17 @@ async def test_a_correction_cancels_no_other_service(cluster):
     assert "update service" not in await deploy(
         cluster, "shop", shop(web=4, worker=2, migrate="slow")
     )
+
+
+async def test_nothing_is_carried_on_while_a_leader_of_0_8_could_lend_it_other_rights(cluster):
+    await cluster.shoal("stack rm shop")
+    await cluster.shoal("swarm update --upgrade hold")
+    [settings] = cluster.view().all(Cluster)
+    await cluster.manager.store.update(lambda tx: tx.put(replace(settings, release="0.8.0")))
+    await deploy(cluster, "shop", shop())
+    await deploy(cluster, "-d shop web worker", shop(web=2, worker=2, migrate="slow"))
+    await deploy(cluster, "shop web", shop(web=3, migrate="slow"))
+    assert images(cluster) == ["docs:1", "web:3", "worker:1"]
 
 
 async def test_a_failed_correction_of_the_migration_releases_nothing(cluster):
