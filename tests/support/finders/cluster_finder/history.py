@@ -77,6 +77,11 @@ class Spec:
     def has_volume(self) -> bool:
         return bool(self.volumes)
 
+    @property
+    def may_lack_room(self) -> bool:
+        """Whether a new task has to start first, but cannot do so beside an old one."""
+        return self.order == "start-first" and self.is_one_per_node
+
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Command:

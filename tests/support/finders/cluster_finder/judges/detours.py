@@ -56,7 +56,9 @@ def _direct(history: History, steps: Sequence[Step], before: StepEnd) -> list[St
         return [_NOTHING, _NOTHING]
     # Without a volume, a removed stack leaves nothing behind.
     has_volume = any(spec.has_volume for spec in history.servers(before.at_s))
-    if (there, back) == ("shoal stack down shop", "shoal stack up shop") and has_volume:
+    # The removal also makes room for an update that would wait for it.
+    is_alike = has_volume and not any(spec.may_lack_room for spec in history.servers(before.at_s))
+    if (there, back) == ("shoal stack down shop", "shoal stack up shop") and is_alike:
         return [_NOTHING, steps[1]]
     each = {f"{_DEPLOY} {service.removeprefix('shop_')}" for service in before.needs}
     if each and set(lines[: len(each)]) == each:

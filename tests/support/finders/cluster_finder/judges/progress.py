@@ -88,10 +88,9 @@ def _of_service(history: History, spec: Spec, end: StepEnd) -> Iterator[Finding]
         text = f"{len(working)} of {possible} replicas of {spec.service} serve"
         yield Finding(MISSING, end.at_s, f"{text}; its update is {spec.status or 'none'}")
     elif possible >= len(runs) > 0 and end is history.ends[-1] and "paused" not in spec.status:
-        waits_for_room = spec.order == "start-first" and spec.is_one_per_node
         is_stuck = spec.status in ("updating", "rollback_started") and spec.since_s < end.began_s
         is_behind = any(run.release != spec.release for run in runs)
-        if (is_stuck or is_behind) and not waits_for_room:
+        if (is_stuck or is_behind) and not spec.may_lack_room:
             text = f"{spec.service} has {spec.release}, and its update is {spec.status or 'none'}"
             yield Finding(UNFINISHED, end.at_s, f"{text}: {spec.message}")
 
