@@ -6,6 +6,7 @@ shows whose volume it was. If that does not reach back far enough, the volume is
 
 import datetime as dt
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from common.model.deployment import Deployment
 from common.model.extension_labels import VOLUMES
@@ -14,7 +15,20 @@ from common.model.volume import VolumeRecord
 from manager.deployments import contents, history
 from manager.specs import local_volumes
 from manager.store.view import View
-from manager.volume_rules import consumers
+from manager.volume_rules import consumers, records
+
+
+class _Lifetime(NamedTuple):
+    """The time before a removal in which each deployment had a service as a plain Redis."""
+
+    since: dt.datetime
+    until: dt.datetime
+    was_ready: bool
+
+
+class _Dump(NamedTuple):
+    volume: str
+    was_ready: bool  # otherwise its server may never have saved anything
 
 
 def is_dump(view: View, stack: str, volume: str) -> bool:
@@ -23,30 +37,31 @@ def is_dump(view: View, stack: str, volume: str) -> bool:
     # The history may have lost the beginning of the last service, but its volume is the newest.
     names = _plain_services(deployments[0]) if deployments else []
     last = [record.id for name in names for record in _left_by(view, name)[-1:]]
-    return volume in last or any(volume in dumps for dumps in _dumps(view, deployments))
+    known = (dump.volume for dumps in _dumps(view, deployments) for dump in dumps)
+    return volume in last or volume in known
 
 
 def outdated(view: View, stack: str) -> list[str]:
-    """Return the dumps of the removed `stack`, except the last one of each service."""
-    deployments = history.list_suspended(view, stack)
-    return sorted(volume for dumps in _dumps(view, deployments) for volume in dumps[:-1])
+    """Return the dumps of the removed `stack` that are older than one of a working server."""
+    found: list[str] = []
+    for dumps in _dumps(view, history.list_suspended(view, stack)):
+        last = max((index for index, dump in enumerate(dumps) if dump.was_ready), default=0)
+        found += (dump.volume for dump in dumps[:last])
+    return sorted(found)
 
 
-def _dumps(view: View, deployments: Sequence[Deployment]) -> Iterator[list[str]]:
+def _dumps(view: View, deployments: Sequence[Deployment]) -> Iterator[list[_Dump]]:
     """Yield the dumps of each service, the oldest first. `deployments` are newest first."""
-    lifetimes: dict[str, list[tuple[dt.datetime, dt.datetime]]] = {}
+    dumps: dict[str, list[_Dump]] = {}
     until = dt.datetime.max.replace(tzinfo=dt.UTC)
     for index, past in enumerate(deployments):
         for name in _plain_services(past):
-            since = _first_seen(deployments[index:], name) or until
-            lifetimes.setdefault(name, []).append((since, until))
+            life = _lifetime(deployments[index:], name, until)
+            own = [one for one in _left_by(view, name) if life.since <= one.created_at < life.until]
+            if len(own) == 1:  # of several, nothing shows which one has the dump
+                dumps.setdefault(name, []).append(_Dump(own[0].id, life.was_ready))
         until = past.created_at
-    for name, spans in lifetimes.items():
-        yield [
-            record.id
-            for record in _left_by(view, name)
-            if any(since <= record.created_at < until for since, until in spans)
-        ]
+    return (newest_first[::-1] for newest_first in dumps.values())
 
 
 def _plain_services(past: Deployment) -> list[str]:
@@ -59,19 +74,27 @@ def _is_plain(spec: ServiceSpec) -> bool:
     return local_volumes.may_be_cache(spec) and VOLUMES not in spec.labels
 
 
-def _first_seen(deployments: Sequence[Deployment], name: str) -> dt.datetime | None:
-    """Return when the first of `deployments` began that had the last service called `name`."""
-    seen = [
-        (step.service_id, past.created_at)
+def _lifetime(deployments: Sequence[Deployment], name: str, until: dt.datetime) -> _Lifetime:
+    """Return the lifetime of the last service called `name`, as far as `deployments` show it."""
+    steps = [
+        (past, step)
         for past in deployments
         for step in past.steps
         if step.name == name and step.service_id
     ]
-    return min((began for id, began in seen if id == seen[0][0]), default=None)
+    life = _Lifetime(until, until, was_ready=False)
+    for past, step in steps:
+        specs = contents.unpack(past).stack.services
+        is_plain = any(spec.name == name and _is_plain(spec) for spec in specs)
+        if step.service_id != steps[0][1].service_id or not is_plain:
+            break
+        life = _Lifetime(past.created_at, until, life.was_ready or step.is_ready)
+    return life
 
 
 def _left_by(view: View, service: str) -> list[VolumeRecord]:
     """Return the unused anonymous volumes of the services with this name, the oldest first."""
     found = view.find(VolumeRecord, anonymous_of=service.lower())
-    unused = (record for record in found if not consumers.services_mounting(view, record.id))
+    existing = filter(records.existing_copies, found)
+    unused = (record for record in existing if not consumers.services_mounting(view, record.id))
     return sorted(unused, key=lambda record: record.created_at)

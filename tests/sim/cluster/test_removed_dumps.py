@@ -12,6 +12,7 @@ from tests.support.cluster.queries import only_process
 from tests.support.cluster.registry import Program
 
 PLAIN = {"image": "redis:7", "deploy": {"placement": {"constraints": ["node.role==worker"]}}}
+CRASHING = Program(exits_after_s=0.1, exit_code=1)
 NOT_PLAIN = {
     "saves": PLAIN | {"command": "redis-server --appendonly yes"},
     "mount": PLAIN | {"volumes": ["/data"]},
@@ -97,6 +98,47 @@ async def test_a_redis_that_was_told_to_save_after_its_deployment_keeps_its_volu
         await cluster.shoal("stack down s")
         last = await up_and_down(cluster, PLAIN)
         assert await volumes(cluster) == {saved, last}
+
+
+@pytest.mark.parametrize("image", ["mongo:7", "redis:7"])
+async def test_what_a_service_has_saved_before_it_became_a_plain_redis_stays(image):
+    async with cluster_with_images() as cluster:
+        cluster.registry.push("mongo:7", Program(), volumes=("/data/db",))
+        earlier = NOT_PLAIN["saves"] if image == "redis:7" else PLAIN | {"image": image}
+        await deploy(cluster, "s", {"cache": earlier})
+        process = only_process(cluster, "s_cache")
+        [saved] = process.record.mounts
+        process.write(f"{saved.destination}/orders", "500")
+        await asyncio.sleep(10)
+        await deploy(cluster, "s --accept-losses", {"cache": PLAIN})
+        await cluster.shoal("stack down s")
+        assert saved.name in await volumes(cluster)
+        await up_and_down(cluster, PLAIN)
+        assert saved.name in await volumes(cluster)
+
+
+async def test_of_two_volumes_of_a_redis_neither_is_the_older_dump():
+    async with cluster_with_images() as cluster:
+        cluster.registry.push("redis:6", Program(), volumes=("/data", "/exports"))
+        await up(cluster, PLAIN | {"image": "redis:6"})
+        only_process(cluster, "s_cache").write("/exports/jobs", "5 jobs")
+        await asyncio.sleep(10)
+        await cluster.shoal("stack stop s")
+        before = await volumes(cluster)
+        await cluster.shoal("stack down s")
+        assert (len(before), await volumes(cluster)) == (2, before)
+
+
+@pytest.mark.parametrize(("image", "code"), [("redis:8", 0), ("redis:crashing", 1)])
+async def test_a_redis_that_has_saved_to_no_volume_leaves_the_last_dump(image, code):
+    async with cluster_with_images() as cluster:
+        cluster.registry.push("redis:crashing", CRASHING, volumes=("/data",))
+        last = await up_and_down(cluster, PLAIN)
+        await deploy(cluster, "s", {"cache": PLAIN | {"image": image}}, code=code)
+        await cluster.shoal("stack down s")
+        assert last in await volumes(cluster)
+        last = await up_and_down(cluster, PLAIN)
+        assert await volumes(cluster) == {last}
 
 
 async def test_a_volume_that_is_older_than_the_history_stays(monkeypatch):
