@@ -8,6 +8,7 @@ import datetime as dt
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from common.docker import image_reference
 from common.model.deployment import Deployment
 from common.model.extension_labels import VOLUMES
 from common.model.service import ServiceSpec
@@ -16,6 +17,9 @@ from manager.deployments import contents, history
 from manager.specs import local_volumes
 from manager.store.view import View
 from manager.volume_rules import consumers, records
+
+# Any other image may bring its own settings, which no spec shows.
+_STOCK_IMAGES = ("library/redis", "valkey/valkey")
 
 
 class _Lifetime(NamedTuple):
@@ -71,7 +75,10 @@ def _plain_services(past: Deployment) -> list[str]:
 
 
 def _is_plain(spec: ServiceSpec) -> bool:
-    return local_volumes.may_be_cache(spec) and VOLUMES not in spec.labels
+    container = spec.task_template.container_spec
+    if container is None or not local_volumes.may_be_cache(spec) or VOLUMES in spec.labels:
+        return False
+    return image_reference.parse(container.image).path in _STOCK_IMAGES
 
 
 def _lifetime(deployments: Sequence[Deployment], name: str, until: dt.datetime) -> _Lifetime:

@@ -17,6 +17,7 @@ NOT_PLAIN = {
     "saves": PLAIN | {"command": "redis-server --appendonly yes"},
     "mount": PLAIN | {"volumes": ["/data"]},
     "label": PLAIN | {"deploy": PLAIN["deploy"] | {"labels": {"shoal.volumes": "home"}}},
+    "own image": PLAIN | {"image": "team/redis:7"},
     "program": PLAIN | {"image": "wiki:1"},
 }
 
@@ -24,7 +25,7 @@ NOT_PLAIN = {
 @contextlib.asynccontextmanager
 async def cluster_with_images():
     async with simulated_cluster(workers=1) as cluster:
-        for image in ("redis:7", "wiki:1"):
+        for image in ("redis:7", "team/redis:7", "wiki:1"):
             cluster.registry.push(image, Program(), volumes=("/data",))
         cluster.registry.push("redis:8", Program())
         yield cluster
