@@ -48,7 +48,10 @@ def _returns(history: History, service: str) -> Iterator[Finding]:
         undone = old.release
         if is_named or is_undo or has_worked(history, service, new.release, at_s):
             continue
-        if has_served(history, service, at_s):
+        # After a removal, the next release is a first one.
+        removals = (when_s for name, when_s in history.removals if name == service)
+        removed_s = max((when_s for when_s in removals if when_s < at_s), default=0)
+        if any(run.serves_within(removed_s, at_s) for run in history.runs_of(service)):
             is_stack = any(one.request.command.startswith("stack") for one in recent)
             kind = STACK_RETURNS if is_stack and "rollback" not in new.status else SERVICE_RETURNS
             if recent and recent[-1].request.command.startswith("stack env"):
