@@ -334,6 +334,9 @@ def _check_left_anonymous_volumes(view: View, service: Service) -> Iterator[Prob
         return
     named = local_volumes.sources_by_mount_path(service)
     left = view.find(VolumeRecord, anonymous_of=consumers.consumer_name(service))
+    # `stack rm` deletes the older dumps of a plain Redis without asking.
+    is_cache = local_volumes.may_be_cache(service.spec)
+    limit = " (the next removal of the stack may delete it)" if is_cache else ""
     for record in sorted(left, key=lambda record: record.created_at, reverse=True):
         volume, path, copies = record.id, record.anonymous_path, records.existing_copies(record)
         if not copies or path in named or consumers.services_mounting(view, volume):
@@ -343,7 +346,7 @@ def _check_left_anonymous_volumes(view: View, service: Service) -> Iterator[Prob
             yield Problem.for_service(
                 service,
                 f"starts without the files that it had in {path} before its removal, which stay "
-                f"in volume {volume} on {format_node_names(copies[:SHOWN_MAX])}",
+                f"in volume {volume} on {format_node_names(copies[:SHOWN_MAX])}{limit}",
                 f'if it needs them, write "- {volume}:{written}" in the volumes of the service, '
                 f'and "{volume}: {{external: true}}" in those of the file',
             )

@@ -289,6 +289,16 @@ async def test_a_service_starts_with_new_volumes_after_its_removal(cluster):
     assert cluster.volumes() != before
 
 
+@pytest.mark.parametrize(("image", "may_go"), [("redis:7", True), ("postgres:17", False)])
+async def test_the_deployment_after_a_removal_says_if_the_old_volume_may_go(cluster, image, may_go):
+    await cluster.deploy(f"image: '{image}'")
+    await cluster.run("stack rm --detach s")
+    await cluster.rest()
+    said = (await cluster.deploy(f"image: '{image}'")).stderr
+    assert "before its removal, which stay in volume" in said
+    assert ("the next removal of the stack may delete it" in said) == may_go
+
+
 @pytest.mark.long_matrix
 @pytest.mark.parametrize("starts_empty", [True, False])
 async def test_the_deployment_after_a_removal_says_how_to_mount_the_old_volume(
