@@ -60,6 +60,8 @@ def _has_to_succeed(history: History, command: Command) -> bool:
         return False
     if history.faults_within(end.began_s - AFTERMATH_S, end.at_s):
         return False
+    if "ci has stored it" in command.output:
+        return False  # it would replace another user's value; the project finder judges that
     if any(history.spec(service, before.at_s) is None for service in request.releases):
         return False  # nothing shows yet whether that service fits
     named = [spec for spec in history.servers(before.at_s) if request.names(spec.service)]
