@@ -4,6 +4,7 @@ import datetime as dt
 import itertools
 from collections.abc import Callable
 
+from common.health import health_rules
 from common.model import extension_labels
 from common.model.backups import BackupPlan
 from common.model.node import Node
@@ -51,6 +52,8 @@ def collect_warnings(
     gaps = []
     if has_default_order or not _names_order(service.spec):
         gaps = _gap_warnings(view, service) or _long_stop_warnings(view, service)
+    if has_default_order and not gaps:
+        gaps = _front_warnings(view, service)
     return [
         *(() if lists_losses else _stopped_warnings(service)),  # a deployment ends with that
         *_backup_warnings(view, service),
@@ -164,6 +167,29 @@ def _gap_warnings(view: View, service: Service) -> list[str]:
     return [
         f"{spec.name} has a volume, so it stops before its new task starts, and {entrance} loses "
         f"requests; if two tasks can share the files, {advice} (or stop-first, if they cannot)"
+    ]
+
+
+def _front_warnings(view: View, service: Service) -> list[str]:
+    """Warn once if only the default order keeps a front from checking the releases of an app."""
+    spec = local_volumes.with_written_volumes(service)
+    old_tasks = _tasks_stopped_first(view, service)
+    if (
+        not old_tasks
+        or is_routed(spec)
+        or extensions.parse_stored(spec).network_of
+        or not all(mount.read_only for mount in local_volumes.volume_mounts(spec.task_template))
+        or any(health_rules.is_stateful(task) for task in old_tasks)
+        or _has_had_gap(service)
+    ):
+        return []
+    fronts = [other.spec.name for other in dependents(view, service) if is_routed(other.spec)]
+    if not fronts:
+        return []
+    return [
+        f"{spec.name} stops before its new task starts, so a broken release gets the visitors of "
+        f"{min(fronts)}; if two tasks may run at once, {_START_FIRST} (or stop-first, if they may "
+        "not)"
     ]
 
 

@@ -186,7 +186,7 @@ class StackRoutes:
             more_warnings.extend(volume_renewal.warnings(before, proposal.request, services, to))
             if proposal.target is None:
                 seen = manager.store.visible_view(tx)
-                more_warnings.extend(unchecked_releases.warnings(seen, proposal.spec))
+                more_warnings.extend(unchecked_releases.warnings(seen, proposal.spec, is_plan=True))
             if is_new:
                 visible = manager.store.visible_view(tx)
                 of_new_stack["Decisions"] = inspect_stack(visible, tx, name, {})

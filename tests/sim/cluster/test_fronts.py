@@ -8,6 +8,7 @@ import json
 
 import pytest
 
+from manager.deployments import unchecked_releases
 from manager.verdicts import front_connections
 from tests.sim.cluster.steps import JOB, change_program, deploy, output_of
 from tests.support.cluster.cluster import simulated_cluster
@@ -303,6 +304,43 @@ async def test_a_release_that_cannot_be_checked_says_so(more, reason):
             lines = [line for line in said.splitlines() if "shop_app is not checked" in line]
             assert [reason in line for line in lines] == [True] * bool(reason)
         assert "not checked" not in await output_of(cluster, "stack rollback -d shop")
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+async def test_a_plan_names_the_older_node_of_a_front(monkeypatch, is_old):
+    async with shop(Program()) as cluster:
+        monkeypatch.setattr(unchecked_releases, "node_supports", lambda *_: not is_old)
+        assert "has an older release" not in await release(cluster, 2)
+        await cluster.shoal("stack rollback shop")
+        assert ("has an older release" in await output_of(cluster, "stack plan shop")) is is_old
+
+
+@pytest.mark.parametrize(
+    ("app", "is_named"),
+    [
+        ({}, True),
+        ({"deploy": {"replicas": 2}}, True),
+        ({"deploy": {"update_config": {"order": "stop-first"}}}, False),
+        ({"volumes": ["data:/data"]}, False),  # it has a warning with the same remedy
+        ({"image": "redis:7"}, False),
+    ],
+)
+async def test_the_default_order_behind_a_front_is_named_once(app, is_named):
+    async def is_warned(verb, tag):
+        output = await output_of(cluster, f"stack {verb} shop", env={"TAG": tag})
+        return "a broken release gets the visitors of shop_nginx" in output
+
+    route = {"labels": {"shoal.route": f"{HOST}:80"}}
+    services = {
+        "app": {"image": "app:1", "environment": ["TAG=$TAG"]} | app,
+        "nginx": {"image": "nginx:1", "depends_on": ["app"], "deploy": route},
+    }
+    async with simulated_cluster() as cluster:
+        first = await deploy(cluster, "shop", services, volumes=["data"], env={"TAG": "1"})
+        assert "a broken release" not in first
+        assert await is_warned("plan", "2") is is_named
+        assert await is_warned("deploy", "2") is is_named
+        assert not await is_warned("deploy", "3")
 
 
 RESTARTS = {"depends_on": {"app": {"condition": "service_started", "restart": True}}}
