@@ -130,7 +130,7 @@ def _of_service(
     if state is not None and state.state in ("paused", "rollback_paused"):
         text = f"its {'update' if state.state == 'paused' else 'rollback'} is paused"
         advice = update_advice.explain_paused_update(survey, service, tasks)
-        yield advice.to_problem(service, text, state.started_at)
+        yield advice.to_problem(service, text, _paused_at(service, state.message, tasks))
     if failing := [task for task in tasks if _fails_check(task)]:
         text = f"{format_count(len(failing), 'task')} unhealthy"
         advice = explain_failing_check(service, failing[0])
@@ -185,6 +185,13 @@ def _of_service(
     elif crowded := _replicas_on_one_node(survey, service, tasks):
         places = {task.node_id for task in tasks if task.desired_state is TaskState.RUNNING}
         yield replace(crowded, nodes=tuple(places))
+
+
+def _paused_at(service: Service, message: str, tasks: Sequence[Task]) -> dt.datetime:
+    """The pause has written the service, but so has any scaling since."""
+    # matches text: only the message says which task has paused the update
+    closed = (t.updated_at for t in tasks if t.id in message and not t.desired_state.to_run)
+    return min([service.updated_at, *closed])
 
 
 def _lost_majority(state: GroupState, service: Service) -> Iterator[Problem]:

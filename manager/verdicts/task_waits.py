@@ -9,7 +9,7 @@ from common.model.node import Node
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.reason_codes import Reason
-from manager.orchestrator import task_watch
+from manager.orchestrator import task_watch, update
 from manager.orchestrator.reconcile_state import node_is_down, should_run, slot_key
 from manager.specs import defaults
 from manager.store.view import View
@@ -21,9 +21,13 @@ NOTICEABLE = dt.timedelta(seconds=3)
 
 def with_wait(view: View, progress: ServiceProgress, now: dt.datetime) -> ServiceProgress:
     """Return `progress` with what it waits for, unless it has a reason already."""
-    if progress.state is not ProgressState.WAITING or progress.reason or progress.service is None:
+    if progress.reason or progress.service is None:
         return progress
-    wait = describe_wait(view, progress.service, progress.tasks, now)
+    wait = ""
+    if progress.state is ProgressState.WAITING:
+        wait = describe_wait(view, progress.service, progress.tasks, now)
+    elif progress.state is ProgressState.LIVE:  # the delay follows the last task, too
+        wait = _describe_delay(progress.service, progress.tasks, now)
     if not wait:
         return progress
     return dataclasses.replace(progress, text=f"{progress.text}: {wait}", reason=wait)
@@ -38,12 +42,25 @@ def describe_wait(view: View, service: Service, tasks: Sequence[Task], now: dt.d
     for task in slow:
         if text := _describe_task_wait(view, task):
             return text
-    delay = defaults.update_rules(service.spec.update_config).delay
-    is_between_steps = 0 < len(slow) == len(wanted) and all(task.status.is_up for task in slow)
-    is_updating = service.update_status is not None and service.update_status.state == "updating"
-    if delay and is_between_steps and is_updating:
-        return f"waits {delay.total_seconds():.0f} s between tasks, its update delay"
-    return ""
+    return _describe_delay(service, tasks, now)
+
+
+def _describe_delay(service: Service, tasks: Sequence[Task], now: dt.datetime) -> str:
+    """Name the delay that holds up an update. See `update_slots.is_busy`."""
+    wanted = [task for task in tasks if should_run(task)]
+    is_between_steps = all(t.status.is_up and now - t.updated_at >= NOTICEABLE for t in wanted)
+    if not (is_between_steps and update.is_in_progress(service)):
+        return ""
+    delay, since = update.rules_of(service).delay, update.started_at(service)
+    ends = (task.updated_at + delay for task in wanted if task.created_at >= since)
+    next_end = min((end for end in ends if end > now), default=None)
+    if next_end is None:
+        return ""
+    what = "rollback" if update.is_rolling_back(service) else "update"
+    return (
+        f"waits {delay.total_seconds():.0f} s after each task, its {what} delay, until "
+        f"{next_end:%Y-%m-%dT%H:%M:%SZ}"
+    )
 
 
 def closed_port_warnings(view: View, names: Iterable[str]) -> Iterator[str]:

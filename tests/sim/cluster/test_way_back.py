@@ -1,6 +1,7 @@
 """A release that has not worked never costs the one that has."""
 
 import asyncio
+import datetime as dt
 import itertools
 
 import pytest
@@ -8,7 +9,7 @@ from msgspec.structs import replace
 
 from common.model.cluster import Cluster
 from manager.specs import revisions
-from tests.sim.cluster.steps import placing_on
+from tests.sim.cluster.steps import output_of, placing_on
 from tests.sim.cluster.web_service import (
     CREATE,
     UPDATE,
@@ -18,6 +19,7 @@ from tests.sim.cluster.web_service import (
     stored,
     web_cluster,
 )
+from tests.support.cluster.queries import tasks_of
 from tests.support.cluster.registry import Program
 
 NO_ROOM = "--reserve-memory 5120G"
@@ -248,6 +250,31 @@ async def test_a_release_is_tried_on_one_replica_first(cluster, decision, image)
     assert images(cluster) == ["web:2", "web:1", "web:1"]
     await cluster.shoal(f"service {decision} web")
     assert images(cluster) == [image] * 3
+
+
+@pytest.mark.parametrize(
+    ("what", "change"), [("update", "--image web:3"), ("rollback", "--rollback")]
+)
+async def test_a_waiting_command_names_the_end_of_each_delay(cluster, what, change):
+    await cluster.shoal(f"{CREATE} --replicas 2 --rollback-delay 20s web:1")
+    await cluster.shoal("service update --image web:2 web")
+    flags = "--update-delay 20s" * (what == "update")
+    output = await output_of(cluster, f"service update {flags} {change} web")
+    running = [task for task in tasks_of(cluster, "web") if task.status.is_up]
+    ends = [task.updated_at + dt.timedelta(seconds=20) for task in running]
+    named = [f"its {what} delay, until {end:%Y-%m-%dT%H:%M:%SZ}" in output for end in ends]
+    assert named == [True, True]
+
+
+async def test_a_pause_counts_from_the_failure_that_has_caused_it(cluster):
+    await cluster.shoal(f"{CREATE} --replicas 2 web:1")
+    await cluster.shoal(f"{UPDATE} --update-delay 1h --update-monitor 1h --image web:2 web")
+    await asyncio.sleep(40)
+    cluster.running("web")[images(cluster).index("web:2")].exit(1)
+    await cluster.until(lambda: state(cluster) == "paused")
+    await asyncio.sleep(6)
+    await cluster.shoal("service scale --detach web=3")
+    assert "paused, for 6 seconds" in (await cluster.attempt("why web")).output
 
 
 async def test_replicas_that_a_release_adds_never_get_the_old_spec(cluster):

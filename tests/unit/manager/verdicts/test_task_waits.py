@@ -59,4 +59,4 @@ async def test_the_delay_of_an_update_is_named(state, is_named):
     service = build.service(replicas=2, update=UpdateConfig(delay=30 * SECOND))
     service = replace(service, update_status=UpdateStatus(state=state))
     task = build.task(service, node="n1", state=TaskState.RUNNING)
-    assert ("30 s between tasks" in await wait_of(service, task)) is is_named
+    assert ("30 s after each task" in await wait_of(service, task)) is is_named
