@@ -55,11 +55,17 @@ def of_service(view: View, service: Service) -> Iterator[SetAsideFiles]:
         if aside := list(filter(records.existing_copies, aside)):
             # Release 0.8.0 may have left thousands, so only the latest gets a text of its own.
             earlier = format_names(one.id for one in reversed(aside[:-1]))
-            what = f"files that a task has written to {volume.target}"
+            what = (
+                f"has kept its old task's files in {volume.target}, and set aside those that a new "
+                "task wrote meanwhile"
+            )
             yield from _describe(view, aside[-1], what, earlier)
         for record in copies:
             if record.id == volume.name + FAILED_RELEASE and _has_failed_attempt(view, service):
-                what = f"the files that the last failed attempt has written to {volume.target}"
+                what = (
+                    "runs without the files that the last failed attempt has written to "
+                    f"{volume.target}"
+                )
                 yield from _describe(view, record, what)
 
 
@@ -80,7 +86,7 @@ def _describe(
         mount = f"{record.id}:/files:ro"
         listing = command("run", "--rm", "-v", mount, "busybox", "ls", "-lR", "/files")
         yield SetAsideFiles(
-            f"runs without {what}; they are in volume {record.id} on {node}{more}",
+            f"{what}; they are in volume {record.id} on {node}{more}",
             f"to list them, run on {node}: "
             + machine_advice.on_machine(node, listing)
             + OR

@@ -127,11 +127,14 @@ def _check_services(
         )
 
 
+def _is_old(copy: VolumeCopyInfo) -> bool:
+    return copy.state in ("left behind", "older", "set aside")
+
+
 def _is_absent_old_copy(view: View, copy: VolumeCopyInfo) -> bool:
     if copy.node_state in ("ready", "removed"):
         return False
-    is_old = copy.state in ("left behind", "older", "set aside")
-    return is_old or removed_dumps.is_dump(view, copy.stack, copy.name)
+    return _is_old(copy) or removed_dumps.is_dump(view, copy.stack, copy.name)
 
 
 def _check_node(view: View, copy: VolumeCopyInfo, caller: Caller | None) -> None:
@@ -243,8 +246,9 @@ class VolumeRemoval:
                 _check_services(view, now, keeps_stopped=False, is_alone=True)
         if self._is_skipped(copy):
             await self._store.update(lambda tx: newer_copies.give_up(tx, copy.name, copy.node_id))
+            what = "an old copy of" if _is_old(copy) else "the Redis dump in"
             return (
-                f"an old copy of volume {copy.name} stays on {copy.node}, which is {_away(copy)}; "
+                f"{what} volume {copy.name} stays on {copy.node}, which is {_away(copy)}; "
                 "to remove it, repeat this command when that node is back"
             )
         is_out_of_reach = copy.node_state == "removed"

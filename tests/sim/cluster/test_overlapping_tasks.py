@@ -64,7 +64,9 @@ async def test_the_new_task_restarts_once_on_what_the_old_one_saves(monkeypatch,
         await asyncio.sleep(30)
         assert app(cluster).is_up
         assert (app(cluster).orders, app(cluster).read("/data/page")) == ("first", "2")
-        assert "s_app-data.set-aside" in (await cluster.attempt("why s_app")).output
+        why = (await cluster.attempt("why s_app")).output
+        assert "has kept its old task's files in /data" in why
+        assert "s_app-data.set-aside" in why
         assert "s_app-data.set-aside on m1" in await release(cluster, "shop:3")
         assert app(cluster).orders == "first"
         assert starts == ["shop:1", "shop:2", "shop:2", "shop:3"]

@@ -80,7 +80,7 @@ async def test_any_other_volume_stays_even_if_a_plain_redis_follows(kind):
         await lose_worker(cluster)
         said = await output_of(cluster, "stack rm --volumes --force s", code=1)
         assert said.count("which is down, so nothing was removed") == len({first, second})
-        assert f"an old copy of volume {last} stays on w1" in said
+        assert f"the Redis dump in volume {last} stays on w1" in said
 
 
 async def test_a_plain_redis_without_a_volume_does_not_claim_that_of_its_predecessor():
@@ -171,7 +171,7 @@ async def test_only_force_passes_over_the_dump_on_a_node_that_is_down(releases, 
         await lose_worker(cluster)
         await output_of(cluster, "stack rm --volumes s", code=1)
         said = await output_of(cluster, "stack rm --volumes --force s")
-        assert f"an old copy of volume {dump} stays on w1" in said
+        assert f"the Redis dump in volume {dump} stays on w1" in said
         await cluster["w1"].start()
         await asyncio.sleep(10)
         await cluster.shoal("stack rm --volumes --force s")
