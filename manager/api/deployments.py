@@ -439,7 +439,7 @@ class Deployments:
         unnumbered = replica_counts.services_omitting_replicas(spec)
         keep_scale = replica_counts.services_keeping_scale(tx, spec.name, unnumbered)
         spec = replica_counts.with_current_replicas(tx, spec, keep_scale)
-        parts = self._rehearse(tx, spec, prune=request.prune)
+        parts = self._rehearse(tx, spec, prune=request.prune, starts=request.start)
         if dependent_restarts.effective_changes(parts) and not request.only_variables:
             for part in parts:
                 if (part.kind, part.action) == ("service", "keep"):
@@ -458,14 +458,17 @@ class Deployments:
             deployment_steps.skip_job(tx, service)
         return parts
 
-    def _rehearse(self, copy: Tx, spec: StackSpec, *, prune: bool) -> StackChanges:
+    def _rehearse(
+        self, copy: Tx, spec: StackSpec, *, prune: bool, starts: bool = False
+    ) -> StackChanges:
         """Write a whole stack to a copy of the store, in place of its running deployment."""
         for one in copy.find(Deployment, stack=spec.name):
             if one.state == RUNNING:
                 copy.put(replace(one, state=OVERTAKEN))
         before = {service.id: service for service in stack_objects(copy, spec.name, Service)}
         parts = self._stacks.write_objects(copy, spec, prune=prune)
-        parts = dependent_restarts.with_restarts(copy, spec.name, before, parts)
+        starting = {each.id for each in stack_stop.find_stopped(copy, spec) if starts}
+        parts = dependent_restarts.with_restarts(copy, spec.name, before, parts, starting)
         deployment_steps.rehearse_restarts(copy, self._ids, parts)
         return parts
 
@@ -488,7 +491,9 @@ class Deployments:
             returning_stacks.forget_pruned_services(tx, spec)
         # Before the rehearsal, which has to keep the secrets and configs for a rollback, too.
         earlier = history.list_deployments(tx, spec.name) or self._as_found(tx, spec.name)
-        rehearsal = self._rehearse_start(tx, spec, target, prune=request.prune)
+        rehearsal = self._rehearse_start(
+            tx, spec, target, prune=request.prune, starts=request.start
+        )
         _authorize(tx, rehearsal.wanted, spec.name, sent)
         # A stack is also removed for changes that cannot be undone, as those of its networks.
         if request.rollback_on_failure and not is_return:
@@ -506,7 +511,7 @@ class Deployments:
         return self._store_new(tx, earlier, rehearsal, request, target.number if target else 0)
 
     def _rehearse_start(
-        self, tx: Tx, spec: StackSpec, target: Deployment | None, *, prune: bool
+        self, tx: Tx, spec: StackSpec, target: Deployment | None, *, prune: bool, starts: bool
     ) -> _Rehearsal:
         """Write `spec` to a copy of `tx`. Raises the errors of `Stacks.write_objects`."""
         if target is None:
@@ -519,7 +524,7 @@ class Deployments:
         parts: StackChanges = ()
         if target is not None and spec.left_out is not None:
             parts = remove_services(wanted, partial_rollbacks.dropped_services(tx, spec))
-        parts += self._rehearse(wanted, spec, prune=prune)
+        parts += self._rehearse(wanted, spec, prune=prune, starts=starts)
         stack = contents.omit_autoscaled_replicas(contents.snapshot_stack(wanted, spec.name), spec)
         if cluster_supports(tx, "partial_deployments"):
             stack = pinned_versions.pin_old_versions(wanted, stack)

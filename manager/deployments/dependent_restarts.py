@@ -3,7 +3,7 @@
 As in Compose, a deployment restarts only the direct dependents, and a crash restarts nothing.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -14,15 +14,21 @@ from common.model.stack import StackObjectChange
 from common.model.task import Task
 from manager.deployments import contents, history
 from manager.specs.outdated_tasks import is_task_outdated
+from manager.specs.revisions import has_same_tasks
 from manager.store.view import View
 
 
 def with_restarts(
-    after: View, stack: str, before: Mapping[str, Service], parts: Sequence[StackObjectChange]
+    after: View,
+    stack: str,
+    before: Mapping[str, Service],
+    parts: Sequence[StackObjectChange],
+    starting: Collection[str],
 ) -> tuple[StackObjectChange, ...]:
     """Return the `parts` of a rehearsal, with `restarts_with` for each service that is due.
 
     `after` has the new specs and the old tasks. `before` has the old services, by their ids.
+    `starting` has the ids of the stopped services that the deployment starts.
     """
     pairs = {
         part.name: (before[part.id], new)
@@ -42,7 +48,7 @@ def with_restarts(
         causes = tuple(
             name
             for name in triggers
-            if name in owed or (name in pairs and _is_replaced(after, *pairs[name]))
+            if name in owed or (name in pairs and _is_replaced(after, *pairs[name], starting))
         )
         if not causes:
             return part
@@ -79,7 +85,9 @@ def without_label_on_job(spec: ServiceSpec) -> ServiceSpec:
     return replace(spec, labels=labels)
 
 
-def _is_replaced(view: View, old: Service, new: Service) -> bool:
+def _is_replaced(view: View, old: Service, new: Service, starting: Collection[str]) -> bool:
+    if new.id in starting:  # it has no tasks to compare
+        return not has_same_tasks(old.spec, new.spec)
     return not _current_tasks(view, old) <= _current_tasks(view, new)
 
 

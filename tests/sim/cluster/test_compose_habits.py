@@ -193,6 +193,22 @@ async def test_a_dependent_restarts_after_its_dependency_but_not_after_a_crash()
         assert await typed("rollback shop") == ["db", "app"]
 
 
+async def test_a_deployment_that_replaces_and_starts_a_stopped_dependency_restarts_its_user():
+    async def after_stop(line, **options):
+        await cluster.shoal("stack stop shop db")
+        return await started_by(cluster, cluster.shoal(f"stack {line}", **options))
+
+    services = {
+        "app": {"image": "web:1", "depends_on": WITH_DB},
+        "db": {"image": "db:1", "healthcheck": CHECK, "environment": ["A=${A:-1}"]},
+    }
+    async with simulated_cluster() as cluster:
+        await deploy(cluster, "shop", services)
+        assert await after_stop("deploy shop") == ["db"]
+        assert await after_stop("deploy shop", env={"A": "2"}) == ["db", "app"]
+        assert await after_stop("rollback shop") == []
+
+
 async def test_a_restart_outlasts_a_failed_deployment_and_needs_new_tasks_of_the_dependency():
     async def deployed(arguments="shop", **options):
         step = deploy(cluster, arguments, services, caller=deploy_role("shop"), **options)
