@@ -105,6 +105,8 @@ def runs_well_again(view: View, release: Deployment, now: dt.datetime) -> bool:
     if step is None:
         return False
     current = progress.evaluate_deploy_step(view, step, now, has_ended=True)
+    if current.service is None:  # it is stopped, or changed, so its tasks show nothing
+        return False
     # A slow crash loop leaves a service unverified.
     return current.is_ready and current.state is not progress.ProgressState.UNVERIFIED
 

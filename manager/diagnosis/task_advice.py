@@ -161,6 +161,9 @@ def explain_dependencies(survey: PlacementAnalyzer, service: Service) -> Advice:
         if other.id in seen:
             continue
         seen.add(other.id)
+        if other.stopped_at is not None:
+            start = command("stack", "start", other.spec.labels[STACK], other.spec.name)
+            return Advice((f"{other.spec.name} is stopped",), ("start that: " + start,))
         further = [found for _, found in survey.ask_once(_list_unmet, other)]
         if None in further or survey.ask_once(_is_stuck, other):
             name = other.spec.name

@@ -528,6 +528,8 @@ def absent_node_warnings(view: View, names: Iterable[str]) -> list[str]:
     short: dict[str, list[str]] = {node.id: [] for node in view.all(Node) if node_is_down(node)}
     outages = set()
     for service in (one for name in names for one in view.find(Service, name=name)):
+        if service.stopped_at is not None:
+            continue
         if cause := _absent_home(view, service, service.spec.name):
             outages.add(f"{cause}; see: shoal why")
             continue

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from common.model.alert import Incident
+from common.model.deployment import Deployment
 from common.model.node import NodeState
 from manager.orchestrator.slot_tracker import LARGE
 from tests.sim.cluster.steps import JOB, deploy, deploy_role, json_rows, output_of, until_node
@@ -398,3 +399,42 @@ async def test_a_failed_rename_of_a_volume_needs_consent_again(is_stopped):
         said = await deploy(cluster, "shop", files("web:2", "new"), volumes=["new"], code=1)
         assert "shop_old" in said
         assert "--accept-losses" in said
+
+
+async def test_a_stop_does_not_clear_a_release_that_crashed_later():
+    def is_blamed():
+        return any(one.number == 2 and one.failed_at for one in cluster.view().find(Deployment))
+
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("app:2", Program(exits_after_s=20, exit_code=1))
+        for tag in (1, 2):
+            await deploy(cluster, "shop", {"app": {"image": f"app:{tag}"}})
+        await cluster.until(is_blamed, 200)
+        await cluster.shoal("stack stop shop")
+        await deploy(cluster, "shop", {"app": {"image": "app:3"}})
+        assert is_blamed()
+
+
+async def test_a_stopped_service_lacks_no_node():
+    agent = {"image": "agent", "deploy": {"mode": "global"}, "environment": ["A=${A:-1}"]}
+    async with simulated_cluster(workers=1) as cluster:
+        await deploy(cluster, "shop", {"agent": agent})
+        await cluster.shoal("node update --availability drain w1")
+        assert "fewer tasks" in await output_of(cluster, "stack env set shop A=2")
+        await cluster.shoal("stack stop shop")
+        assert "fewer tasks" not in await output_of(cluster, "stack env set shop A=3")
+
+
+async def test_a_task_that_waits_for_a_stopped_migration_says_how_to_start_that():
+    waits = {"migrate": {"condition": "service_completed_successfully"}}
+    shop = {"migrate": {"image": "job"}, "web": {"image": "web", "depends_on": waits}}
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("job:latest", Program(exits_after_s=20))
+        await deploy(cluster, "-d shop", shop)
+        await cluster.until(lambda: running(cluster))
+        await cluster.shoal("stack stop shop migrate")
+        await asyncio.sleep(5)
+        why = (await cluster.attempt("why shop_web")).output
+        assert "shoal stack start shop shop_migrate" in why
+        await cluster.shoal("stack start shop shop_migrate")
+        await cluster.until(lambda: names(running(cluster)) == ["web"], 60)
