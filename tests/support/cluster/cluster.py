@@ -18,6 +18,7 @@ import pytest
 
 from common.config import RaftTiming
 from common.ids import IdGenerator
+from common.log import shorten_disconnect_log
 from common.model.access_control import ALL_STACKS, AccessRole, Caller
 from common.model.deployment import RUNNING, Deployment
 from common.model.node import Node, NodeState
@@ -294,6 +295,8 @@ class _CrashLog(logging.Handler):
         self._crashes = crashes
 
     def emit(self, record: logging.LogRecord) -> None:
+        if record.name == "aiohttp.server":
+            shorten_disconnect_log(record)  # as in a daemon
         if record.exc_info and not _is_tie_in_shutdown(text := self.format(record)):
             self._crashes.append(text)
 

@@ -65,7 +65,11 @@ def _judge_stop(history: History, run: Run, spec: Spec, at_s: float) -> Iterator
         return  # the user has asked for all replicas at once
     if coming and not recent and motive:
         yield Finding(motive, at_s, f"{run} stops, while {listed(coming)} starts")
-    batch = [other for other in recent if abs(other.signal_s - run.signal_s) < _BATCH_S]
+    # A global service cannot wait for a node that has gone down since the stop before.
+    faults = history.faults_within(at_s - _NOTICE_S, at_s) if spec.replicas is None else ()
+    gone = {fault.target for fault in faults if fault.verb == "shut-down"}
+    together = (other for other in recent if abs(other.signal_s - run.signal_s) < _BATCH_S)
+    batch = [other for other in together if other.machine not in gone]
     if batch and motive in (UPDATE, GLOBAL_UPDATE):
         yield Finding(BATCH, at_s, f"{listed([run, *batch])} stop, of {slots} replicas")
 
