@@ -1,13 +1,14 @@
 """Finds managers that have no leader, are unreachable, or are too few."""
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
 from common.model.node import Node, NodeState, Role
 from common.model.remedy import OR, Words, command, join_remedies
 from common.protocol.problem import Problem
 from common.reason_codes import Reason
+from manager.api.manager_status import ManagerInfo
 from manager.diagnosis import machine_advice
 from manager.diagnosis.advice import format_names
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
@@ -92,8 +93,26 @@ def manager_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         caused_by=lost_ids[0] if len(lost_ids) == 1 and lost_ids[0] in down else "",
         remedy=join_remedies(", and ", ways)
         + OR
+        + _open_port([one for one in voters if one.node_id not in down], names, silent)
         + "promote other nodes in their place, after: "
         + command("node", "demote", *typed),
+    )
+
+
+def _open_port(up: Sequence[ManagerInfo], names: Mapping[str, str], silent: Sequence[str]) -> Words:
+    """Return the way to reach the `silent` managers among those whose nodes are `up`, or "".
+
+    A node connects to the leader, but Raft also needs the other direction.
+    """
+    lost = (one for one in up if one.reachability == "unreachable" and one.address)
+    closed = [one for one in lost if names.get(one.node_id) in silent]
+    leader = next((names.get(one.node_id) for one in up if one.leader), None)
+    if not closed or leader is None or machine_advice.is_trial():  # which has no firewall
+        return ""
+    places = (f"{one.address.rpartition(':')[2]}/tcp on {names[one.node_id]}" for one in closed)
+    return (
+        f"if shoald runs there, open {' and '.join(places)} for {leader} and the other managers: "
+        "at your provider, and on the machine (run there: " + command("check") + ")" + OR
     )
 
 

@@ -189,6 +189,17 @@ async def test_lost_managers_are_reported_as_warning_or_error(reachable, all_, s
         assert found[0].reasons[0].endswith(f"m{all_ - 1}")
 
 
+@pytest.mark.parametrize("state", [NodeState.READY, NodeState.DOWN])
+async def test_the_port_of_a_silent_manager_is_named_unless_its_node_is_down(state):
+    states = {"m1": "reachable", "m2": "reachable", "m3": "unreachable"}
+    managers = [ManagerInfo(id, id, "[fd00::1]:2400", id == "m1", at) for id, at in states.items()]
+    *others, silent = map(build.node, states)
+    silent = replace(silent, status=replace(silent.status, state=state))
+    [problem] = await of_managers(managers, [*others, silent])
+    assert problem.remedy.startswith("start m3")
+    assert ("open 2400/tcp on m3 for m1 " in problem.remedy) is (state is NodeState.READY)
+
+
 async def test_a_full_disk_is_an_error_that_is_repeated_when_its_node_is_down():
     node = build.node("m1")
     warnings = (*(f"trouble {number}" for number in range(9)), "a disk is full, that of /")
