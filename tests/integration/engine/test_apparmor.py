@@ -1,7 +1,8 @@
 """Runs containers with AppArmor, on kernels that have it."""
 
 import os
-from collections.abc import AsyncIterator
+import subprocess
+from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing
 from pathlib import Path
 
@@ -63,6 +64,30 @@ async def test_apparmor_refuses_mounts_and_allows_signals(node: EngineNode) -> N
 async def test_a_profile_that_the_kernel_has_lost_is_loaded_again(node: EngineNode) -> None:
     await run_in_thread_shielded(REMOVE.write_text, "shoal-default")
     assert await inside(node, WHO) == "shoal-default (enforce)\n"
+
+
+@pytest.fixture
+def deaf_profile() -> Iterator[str]:
+    if not os.environ.get("SHOAL_LAB_VM"):
+        pytest.skip("it loads a profile, so it runs only in the machine of `make vm-test`")
+    text = "profile deaf flags=(attach_disconnected) { file, capability, deny signal (receive), }"
+    subprocess.run(["apparmor_parser", "--replace"], input=text, text=True, check=True)
+    yield "deaf"
+    REMOVE.write_text("deaf")
+
+
+async def test_a_container_whose_profile_refuses_signals_is_killed_through_its_cgroup(
+    deaf_profile: str, node: EngineNode
+) -> None:
+    host = HostConfig(security_opt=(f"apparmor={deaf_profile}",))
+    ref = await begin(node, "exec sleep 1000", host)
+    for _ in range(2):  # the kill must not hit the next process in that cgroup
+        with pytest.raises(PermissionError):
+            os.kill(node.engine.find(ref).current.pid, 0)
+        await node.engine.kill(ref)
+        assert node.engine.find(ref).current.exit_code == 137
+        await node.engine.start(ref)
+    await node.engine.kill(ref)
 
 
 async def test_an_exec_has_the_profile_of_its_container(node: EngineNode) -> None:
