@@ -362,7 +362,7 @@ vm-trial: packages setup ## let an ordinary user of Debian 13 try examples/shop 
 	$(BIN)/python -m lab.vm.vm_trial
 
 .PHONY: vms
-vms: package setup ## test the Debian package on three virtual machines: an upgrade, HTTPS, deployments, a rollback, a lost machine, reboots; counts failed requests
+vms: package setup ## test the Debian package on three virtual machines: an upgrade, closed ports, swap, HTTPS, deployments, a rollback, a lost machine, reboots; counts failed requests
 	@./tests/support/install/packages.sh vm
 	$(BIN)/python -m lab.vms --debian $(DEBIAN) play
 

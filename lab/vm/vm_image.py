@@ -68,6 +68,7 @@ KINDS: dict[KindName, Kind] = {
             "haproxy",
             "openssh-client",
             "restic",
+            "ufw",
             # These are for the trial cluster of an ordinary user.
             *("python3-venv", "dbus-user-session", "rootlesskit", "uidmap", "slirp4netns"),
         ),

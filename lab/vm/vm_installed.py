@@ -71,8 +71,8 @@ def stock(debian: str, arch: str) -> Image:
 
 
 def rented(debian: str, arch: str) -> Image:
-    """Return a disk with python3 and ca-certificates, like a cloud image. Raises LabError."""
-    return _with_packages(stock(debian, arch), "rented", "python3 ca-certificates")
+    """Return a disk with python3, ca-certificates and ufw, like a cloud image. Raises LabError."""
+    return _with_packages(stock(debian, arch), "rented", "python3 ca-certificates ufw")
 
 
 def precompiled(base: Image, packages: Sequence[Path]) -> Image:

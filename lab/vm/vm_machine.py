@@ -25,6 +25,8 @@ from lab.vm import vm_qemu
 from lab.vm.vm_image import Image
 
 _MEMORY = 1024  # memory of a machine in MiB, as in vagrant/Vagrantfile
+# Some providers boot their machines so. No namespace can imitate a kernel without IPv6.
+_KERNEL_OPTIONS = {"m3": "ipv6.disable=1"}
 
 # Each reboot of the machine ends ssh's connection. So start ssh again whenever it ends, until QEMU
 # ends.
@@ -177,7 +179,7 @@ class VirtualMachine(Machine):
             self.image,
             f"file={disk},format=qcow2",
             self.directory / "console",
-            f"systemd.hostname={self.name} ip={address}",
+            f"systemd.hostname={self.name} ip={address} {_KERNEL_OPTIONS.get(self.name, '')}",
             memory=_MEMORY,
             cpus=1,
         )

@@ -68,9 +68,9 @@ class FirstDay:
         self._shoal("node", "add", "--new-cluster", "--package", str(package), *logins)
         self._cluster.boot(len(machines))  # waits until their sockets are forwarded to here
         self._cluster.wait_ready(len(machines))
-        programs = "haproxy -v && restic version && iptables --version"
+        programs = "haproxy -v && restic version"
         self._cluster.each(lambda machine: machine.exec("sh", "-c", programs))
-        click.echo("Each machine has HAProxy, restic and iptables.")
+        click.echo("Each machine has HAProxy and restic.")
 
     def upgrade_nodes(self, package: Path) -> None:
         logins = (f"root@{machine.ip}" for machine in self._cluster.machines)

@@ -1,4 +1,4 @@
-"""The demonstration of `make vms`: an upgrade, the first day, the main scenario and reboots."""
+"""The demonstration of `make vms`: an upgrade, closed ports, swap, the first day and reboots."""
 
 import contextlib
 import shutil
@@ -22,7 +22,10 @@ from lab.namespaces import LabError
 from lab.release import LAST
 from lab.scenario import PORT, REPLICAS, SERVICE, RunningLoad, Scenario, total
 from lab.vm.vm_image import PROJECT
+from lab.vms.closed_ports import ClosedPorts
+from lab.vms.firewall import Firewall
 from lab.vms.first_day import FirstDay
+from lab.vms.swap import check_swap
 
 _HEARTBEAT_MAX_S = 60
 _JOURNALS = PROJECT / "build/vms-journals"
@@ -38,7 +41,8 @@ class Packages(NamedTuple):
 def run(cluster: Cluster, packages: Packages, *, only_upgrade: bool) -> int:
     """Run the demonstration on machines without Shoal, print its measurements, and remove them.
 
-    Returns 1 if a request failed, and otherwise 0. Failures during the power cut do not count.
+    Returns 1 if a check or a request failed, and otherwise 0. Requests during the power cut do not
+    count.
     """
     story = _Story(cluster, packages)
     try:
@@ -49,19 +53,23 @@ def run(cluster: Cluster, packages: Packages, *, only_upgrade: bool) -> int:
         _save_journals(cluster)
         raise
     else:
-        if story.failed:
+        if story.failed or story.failed_checks:
             _save_journals(cluster)
     finally:
         cluster.down()
         click.echo("\nThe machines are gone.")
+        _print_results(story)
+    return 1 if story.failed or story.failed_checks else 0
+
+
+def _print_results(story: "_Story") -> None:
     click.echo(f"\n{'':<44}{'seconds':>8}{'requests':>10}{'failed':>8}")
-    for row in story.figures:
+    for row in (*story.figures, *story.failed_checks):
         click.echo(row)
     if story.failed:
         click.echo(
             f"\n{story.failed} requests failed, without those to machines that lost their power."
         )
-    return 1 if story.failed else 0
 
 
 def _save_journals(cluster: Cluster) -> None:
@@ -96,6 +104,7 @@ class _Story:
         self._packages = packages
         self.figures: list[str] = []
         self.failed = 0
+        self.failed_checks: list[str] = []
         self._cluster = cluster
         self._first_day = FirstDay(cluster)
         self._scenario = Scenario(cluster, click.echo)
@@ -105,6 +114,8 @@ class _Story:
         with self._step("three machines boot"):
             self._cluster.prepare(3)
             self._cluster.each(self._boot)
+        with self._step("they get the guide's firewall"):
+            self._cluster.each(Firewall(self._cluster.machines).enable)
         with self._step(f"they get Shoal {LAST}, and form a cluster"):
             self._first_day.add_nodes(self._packages.last)
         self._check_releases(LAST)
@@ -122,6 +133,9 @@ class _Story:
 
     def use(self) -> None:
         self._shoal("service", "scale", f"{SERVICE}=0")  # the shop's build needs the CPU
+        self._close_ports()
+        with self._slow_heartbeats(), self._check("`top` and `why` count swap"):
+            check_swap(self._cluster)
         with self._first_day.pebble.running():
             with self._step("they get the shop's base images"):
                 self._first_day.prepare_shop()
@@ -131,6 +145,26 @@ class _Story:
             self._operate()
             with self._step("the shop still has its orders"):
                 self._first_day.wait_orders_shown()
+
+    def _close_ports(self) -> None:
+        firewall = Firewall(self._cluster.machines)
+        ports = ClosedPorts(self._cluster, firewall)
+        with self._check("no open port is blamed"):
+            ports.deploy()
+        for rule in firewall.rules:
+            with self._check(f"{rule.port} is closed, and named"):
+                ports.close(rule)
+        ports.remove()
+
+    @contextlib.contextmanager
+    def _check(self, what: str) -> Iterator[None]:
+        """A step that no later one depends on. If it fails, the long run goes on."""
+        try:
+            with self._step(what):
+                yield
+        except LabError as error:
+            self.failed_checks.append(f"FAILED: {what}: {error}")
+            click.echo(self.failed_checks[-1])
 
     @contextlib.contextmanager
     def _slow_heartbeats(self) -> Iterator[None]:
