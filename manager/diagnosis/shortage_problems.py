@@ -196,7 +196,9 @@ def _memory_remedies(view: View, node: Node, grower: Consumer | None) -> list[Wo
         return [_more_memory(node), f"lower the caches or connections in the settings of {name}"]
     tasks = [task for task in _tasks_on(view, service.id, node.id) if task.desired_state.to_run]
     sharers = 1 if grower.task_id else max(len(tasks), 1)
-    limit = _fitting_limit(service, grower.before // sharers, grower.now // sharers)
+    # The sizes include swap, but a limit counts only memory.
+    now = min(grower.now, node.description.resources.memory_bytes or grower.now)
+    limit = _fitting_limit(service, grower.before // sharers, now // sharers)
     ways: list[Words] = [_set_limit(f"limit {name}", service, limit)] if limit else []
     return [*ways, _see_logs(service), _more_memory(node)]
 

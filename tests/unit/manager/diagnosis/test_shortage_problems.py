@@ -116,6 +116,15 @@ async def test_why_names_victim_grower_and_a_command_that_ends_the_problem(shop)
     assert not await shop.problems()
 
 
+async def test_the_advised_limit_fits_the_node_after_a_leak_has_filled_its_swap(shop):
+    memory = shop.node("m1").description.resources.memory_bytes
+    grown = part(shop, "shop_web", 50, 3 * memory // MIB)
+    await suffer(shop, ShortageKind.NODE_MEMORY, victim=part(shop, "shop_db"), grower=grown)
+    [problem] = await shop.problems()
+    [[line]] = ways(problem)
+    assert 0 < int(line.split()[3].removesuffix("M")) * MIB < memory
+
+
 async def test_a_last_kill_by_the_replaced_task_does_not_bring_the_problem_back(shop):
     old = part(shop, "shop_web", 50, 700)
     await shop.run("service update --limit-memory 432M shop_web")
