@@ -148,8 +148,8 @@ async def test_a_failed_swarm_init_closes_its_socket_after_the_listener_has_ende
     sockets: list[socket.socket] = []
     was_open: list[bool] = []
 
-    async def create(_: Swarm, __: object, ___: object, bound: socket.socket) -> None:
-        sockets.append(bound)
+    async def create(*arguments) -> None:
+        sockets.append(arguments[-1])
         raise Unavailable("the manager did not start in time")
 
     async def end_membership() -> None:
