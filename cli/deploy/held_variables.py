@@ -9,13 +9,12 @@ from collections.abc import Iterator
 from common.compose.interpolation import variable_names
 from common.compose.project import Project
 from common.compose.variable_usage import SETTINGS, referenced_variables, service_env_files
-from common.model.stack_inputs import PROJECT, HeldVariable, StackInputs, variables_by_place
+from common.model.stack_inputs import PROJECT, HeldVariable, StackInputs, lines_in_use, stored_lines
 
 
 def find(service: str, part: Project, old: StackInputs, new: StackInputs) -> Iterator[HeldVariable]:
     """Yield what `service` keeps when `new` is stored. `part` is its part of the stored project."""
-    before, after = _lines(service, old), _lines(service, new)
-    before |= {(held.path, held.name): held for held in old.held if held.service == service}
+    before, after = lines_in_use(service, old), stored_lines(service, new)
     paths = service_env_files(part)
     unvisited = {place for place in before | after if place[0] in paths}
     unvisited |= {(PROJECT, name) for name in referenced_variables(part).difference(SETTINGS)}
@@ -31,16 +30,3 @@ def find(service: str, part: Project, old: StackInputs, new: StackInputs) -> Ite
             used = {name} if line.text is None else variable_names(line.text)
             unvisited |= {(PROJECT, other) for other in used}
         unvisited -= visited
-
-
-def _lines(service: str, inputs: StackInputs) -> dict[tuple[str, str], HeldVariable]:
-    texts = {
-        place: line.text
-        for place, line in variables_by_place(inputs).items()
-        if line.text is not None or not line.is_pinned
-    }
-    texts |= {(PROJECT, name): value.replace("$", "$$") for name, value in inputs.shell.items()}
-    return {
-        (path, name): HeldVariable(service=service, path=path, name=name, text=text)
-        for (path, name), text in texts.items()
-    }

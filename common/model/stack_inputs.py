@@ -124,6 +124,26 @@ def variables_by_place(inputs: StackInputs) -> dict[tuple[str, str], EnvVariable
     return {(file.path, line.name): line for file in inputs.files for line in file.variables}
 
 
+def stored_lines(service: str, inputs: StackInputs) -> dict[tuple[str, str], HeldVariable]:
+    """Return the values that `service` would get from a deployment, for each file and name."""
+    texts = {
+        place: line.text
+        for place, line in variables_by_place(inputs).items()
+        if line.text is not None or not line.is_pinned
+    }
+    texts |= {(PROJECT, name): value.replace("$", "$$") for name, value in inputs.shell.items()}
+    return {
+        (path, name): HeldVariable(service=service, path=path, name=name, text=text)
+        for (path, name), text in texts.items()
+    }
+
+
+def lines_in_use(service: str, inputs: StackInputs) -> dict[tuple[str, str], HeldVariable]:
+    """Like `stored_lines`, with the earlier values that `service` keeps."""
+    held = {(line.path, line.name): line for line in inputs.held if line.service == service}
+    return stored_lines(service, inputs) | held
+
+
 def _lines(inputs: StackInputs) -> set[tuple[str, str, str | None, bool]]:
     return {
         (file.path, line.name, line.text, line.is_pinned)

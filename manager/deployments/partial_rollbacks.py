@@ -5,10 +5,12 @@ from collections.abc import Collection, Iterable, Sequence
 from msgspec.structs import replace
 
 from common.model import project_mounts
-from common.model.deployment import Deployment
+from common.model.deployment import OVERTAKEN, Deployment
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
+from common.model.stack_inputs import HeldVariable, lines_in_use, stored_lines
 from manager.deployments import carried_steps, contents
+from manager.deployments.history import sets_variables
 from manager.orchestrator.dependencies import dependency_names
 from manager.queries.stacks import stack_objects
 from manager.store.view import View
@@ -31,8 +33,12 @@ def narrow(
     # The compose file and the variables keep what was deployed for the others meanwhile.
     since = (past for past in history[1:] if past.number > target.number)
     last = next((past for past in since if not _has_tried(past, own - shared)), target)
+    setter = _overtaken_setter(history, last, own)
+    stack = contents.unpack(last).stack
+    if setter is not None:
+        stack = _with_held_variables(setter, stack, own - shared)
     return replace(
-        contents.unpack(last).stack,
+        stack,
         services=(*services, *(spec for spec in present if spec.name in shared)),
         left_out=tuple(spec for spec in present if spec.name not in own),
         networks=tuple(network for network in whole.networks if network.name in attached),
@@ -40,6 +46,42 @@ def narrow(
         configs=tuple(config for config in whole.configs if ("config", config.name) in files),
         credentials={name: login for name, login in whole.credentials.items() if name in own},
     )
+
+
+def _overtaken_setter(
+    history: Sequence[Deployment], last: Deployment, own: Collection[str]
+) -> Deployment | None:
+    """Return the `stack env` after `last` whose values have not failed, and are used by others."""
+    found = None
+    previous = last
+    for past in (past for past in reversed(history[1:]) if past.number > last.number):
+        if past.state != OVERTAKEN or not sets_variables(past, previous):
+            break
+        if any(step.is_changed and step.name not in own for step in past.steps):
+            found = past
+        previous = past
+    return found
+
+
+def _with_held_variables(
+    setter: Deployment, before: StackSpec, returning: Collection[str]
+) -> StackSpec:
+    """Return the stack of `setter`, in which the `returning` keep the values of `before`."""
+    stack = contents.unpack(setter).stack
+    old, new = before.inputs, stack.inputs
+    if old is None or new is None:
+        return before
+    names = (name for name in returning if _has_tried(setter, [name]))
+    keys = sorted(name.removeprefix(f"{stack.name}_") for name in names)
+    held = [line for line in new.held if line.service not in keys]
+    for key in keys:
+        used, stored = lines_in_use(key, old), stored_lines(key, new)
+        for path, name in sorted(used | stored):
+            unset = HeldVariable(service=key, path=path, name=name, is_unset=True)
+            if (line := used.get((path, name), unset)) != stored.get((path, name), unset):
+                held.append(line)
+    untrusted = {line.name for line in held}.intersection(old.untrusted).union(new.untrusted)
+    return replace(stack, inputs=replace(new, held=tuple(held), untrusted=tuple(sorted(untrusted))))
 
 
 def _shared_dependencies(

@@ -237,11 +237,27 @@ def _failure(client: Client, stack: str, deployment: Deployment, how: WaitOption
     outcome = f"The stack runs deployment {back['RollbackTo']} again."
     changed = (one for one in deployment["Services"] if one["IsChanged"] and not one["IsHeld"])
     undone = {one["Name"] for one in (*back["Services"], *back.get("Parts", ()))}
-    if staying := sorted({one["Name"] for one in changed} - undone):
+    earlier = _changed_between(client, stack, back["RollbackTo"], deployment["Number"])
+    if staying := sorted(earlier.union(one["Name"] for one in changed) - undone):
         outcome += f" Not rolled back: {', '.join(staying)}."
     if stopped := sorted(back.get("Stopped", ())):
         outcome += f" Stopped: {', '.join(stopped)}."
     return CliError(f"{error}\n{outcome} {_DATA}")
+
+
+def _changed_between(client: Client, stack: str, first: int, last: int) -> set[str]:
+    """Return the services that the deployments between these two have left with another spec."""
+    between: list[Deployment] = []
+    if first + 1 < last:
+        with contextlib.suppress(CliError, OSError, MalformedResponse):  # the failure matters more
+            history = output.fetch_history(client, stack)["Deployments"]
+            between = [past for past in history if first < past["Number"] < last]
+    return {
+        one["Name"]
+        for past in between
+        for one in past["Services"]
+        if one["IsChanged"] and not (one["IsHeld"] or one["IsOneTime"] or one.get("IsRolledBack"))
+    }
 
 
 def _show_end(

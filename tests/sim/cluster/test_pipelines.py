@@ -147,6 +147,37 @@ async def test_a_service_goes_back_if_its_own_sender_has_asked(
     assert images(cluster) == ["docs:1", *result]
 
 
+async def test_a_rollback_names_what_an_earlier_deployment_has_left(cluster):
+    cluster.registry.push("docs:broken", Program(exits_after_s=3, exit_code=1))
+    await deploy(cluster, "shop docs", shop(docs="broken"), code=1)
+    said = await deploy(cluster, "--rollback-on-failure shop web", shop(web="broken"), code=1)
+    assert "runs deployment 1 again. Not rolled back: shop_docs." in said
+
+
+@pytest.mark.parametrize("then", ["stack deploy shop", "stack env set shop KEY=second"])
+async def test_a_rollback_keeps_a_variable_that_another_service_has_got(cluster, then):
+    def file(web):
+        keyed = {"environment": ["KEY=$KEY"]}
+        return {"web": {"image": f"web:{web}", **keyed}, "docs": {"image": "docs:1", **keyed}}
+
+    def keys():
+        return [only_process(cluster, name).env["KEY"] for name in ("shop_web", "shop_docs")]
+
+    cluster.write({".env": "KEY=first"})
+    await deploy(cluster, "shop", file(1))
+    await cluster.shoal("stack env set --detach shop KEY=second")
+    said = await deploy(cluster, "--rollback-on-failure shop web", file("broken"), code=1)
+    assert "Not rolled back: shop_docs." in said
+    assert await cluster.settle()
+    assert keys() == ["first", "second"]
+    assert "second" in await output_of(cluster, "stack env get shop KEY")
+    assert "web keeps its earlier KEY" in await output_of(cluster, "stack inspect shop")
+
+    cluster.write({"compose.yaml": json.dumps({"services": file(1)})})
+    await cluster.shoal(then)
+    assert keys() == ["second", "second"]
+
+
 async def test_a_carried_service_keeps_the_rights_of_its_sender(cluster):
     file = shop(web=2, worker=2, migrate="slow")
     file["worker"]["cap_add"] = ["SYS_ADMIN"]
