@@ -206,7 +206,7 @@ class Engine:
             bundles=self._bundles,
         )
         self.handover = FileHandover(self._disk, images, self.volumes, self.find)
-        self.kept_volumes = KeptVolumes(self._containers, images, self.volumes)
+        self.kept_volumes = KeptVolumes(self._containers, images, self.volumes, self._background)
         self.files = ContainerFiles(
             find=self.find,
             list_all=lambda: self.list(all=True),

@@ -4,20 +4,24 @@ While two tasks overlap, each has its own directory, unless the volume has data.
 with the files of the running one that started last.
 """
 
+import asyncio
 import contextlib
 import itertools
 import logging
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
+from pathlib import Path
 
 from common.asyncio_tasks import run_in_thread_shielded
 from common.errors import Conflict, NotFound, ShoalError, describe_error
 from common.model.volume import FAILED_RELEASE, SET_ASIDE
 from common.volumes.anonymous_volumes import clean
+from worker.background_tasks import BackgroundTasks
 from worker.engine.container_table import ContainerTable
 from worker.engine.filesystem.placeholders import mount_targets
 from worker.engine.model.container import Container, MountPoint, mounted_volume_names, uses_volume
 from worker.engine.model.protocols import Images
+from worker.volumes import directories
 from worker.volumes.api_json import ANONYMOUS, LOCAL
 from worker.volumes.image_files.image_file_sync import ImageFiles
 from worker.volumes.image_files.image_tree import ImagePath
@@ -34,7 +38,14 @@ log = logging.getLogger(__name__)
 class KeptVolumes:
     """In all methods, `point` is an anonymous volume of `container`."""
 
-    def __init__(self, containers: ContainerTable, images: Images, volumes: VolumeService) -> None:
+    def __init__(
+        self,
+        containers: ContainerTable,
+        images: Images,
+        volumes: VolumeService,
+        background: BackgroundTasks,
+    ) -> None:
+        self._background = background
         self._containers = containers
         self._images = images
         self._volumes = volumes
@@ -225,7 +236,18 @@ class KeptVolumes:
 
     def _split(self, point: MountPoint) -> SplitVolume:
         self._checked = {name: c for name, c in self._checked.items() if self._volumes.has(name)}
-        return SplitVolume(self._volumes.path(point.name), self._checked.setdefault(point.name, {}))
+        checked = self._checked.setdefault(point.name, {})
+        discard = partial(self._discard, asyncio.get_running_loop())
+        return SplitVolume(self._volumes.path(point.name), checked, discard)
+
+    def _discard(self, loop: asyncio.AbstractEventLoop, part: Path) -> None:
+        """Runs in a thread. Deleting many files takes long, and no task has to wait for that."""
+        if gone := directories.discard(part):
+            loop.call_soon_threadsafe(self._delete_later, gone)
+
+    def _delete_later(self, gone: Path) -> None:
+        deletion = run_in_thread_shielded(directories.delete_unused, gone)
+        self._background.start(deletion, "deletion of a volume's earlier files")
 
     async def _spare_running(
         self, files: ImageFiles, container: Container, point: MountPoint

@@ -69,14 +69,14 @@ class VolumeDirectories:
         found = {}
         for directory in list(self.root.iterdir()):
             if _TEMPORARY.match(directory.name):
-                _delete(directory)
+                delete_unused(directory)
             elif _INCOMING.match(directory.name):
                 # Keep a complete copy until the leader decides about it. It may be the volume's
                 # only copy. Its record can be restored from the copy of the record.
                 if not any(
                     (directory / f"{RECORD}{end}").exists() for end in ("", state_files.COPY)
                 ):
-                    _delete(directory)
+                    delete_unused(directory)
             elif volume := self._load(directory, is_used):
                 found[volume.name] = volume
         return found
@@ -160,9 +160,9 @@ class VolumeDirectories:
         except FileNotFoundError:
             return
         # With a record, releases before 0.2.0 would treat this directory as a volume.
-        with contextlib.suppress(OSError):  # the volume is gone; `_delete` warns of what stays
+        with contextlib.suppress(OSError):  # the volume is gone; what stays gets a warning
             state_files.remove(gone / RECORD)
-        _delete(gone)
+        delete_unused(gone)
 
     def commit_incoming(self, move_id: str) -> Volume | None:
         """Turn the complete copy of a moved volume into a volume of this node, and return it.
@@ -253,7 +253,7 @@ class VolumeDirectories:
             except OSError:  # the user has mounted another disk there, or made a link to one
                 remove_tree(data)
             else:
-                _delete(gone)
+                delete_unused(gone)
         data.mkdir(exist_ok=True)
         mark.unlink()
 
@@ -394,7 +394,20 @@ def _unmark(mark: Path) -> None:
         mark.unlink(missing_ok=True)
 
 
-def _delete(directory: Path) -> None:
+def discard(part: Path) -> Path | None:
+    """Take the directory `part` out of its volume, and return what `delete_unused` has to get.
+
+    If the daemon ends before that, its next start deletes the files.
+    """
+    root = part.parent.parent
+    gone = rename_for_deletion(part, root / f".{part.stat().st_ino}.removing")
+    if gone == part:
+        remove_tree(part)
+        return None
+    return gone
+
+
+def delete_unused(directory: Path) -> None:
     """Delete files that are no longer needed, unless something is mounted in `directory`."""
     with contextlib.suppress(OSError):
         if not mount.contains_mounts(directory):

@@ -17,6 +17,7 @@ from tests.support.cluster.queries import only_process
 from tests.support.cluster.registry import Program
 from tests.unit.manager.backups.repository import KIT, error_of
 from worker.agent.task_manager import TaskManager
+from worker.engine.kept_volumes import KeptVolumes
 
 ROUTED = {"labels": {"shoal.route": "a.example.com:80"}}
 DUMP = "/data/dump.rdb"
@@ -400,3 +401,22 @@ async def test_a_partition_leaves_one_writer_and_keeps_the_newer_rows(monkeypatc
         cluster["w1"].reconnect()
         await cluster.until(lambda: nodes_of(cluster) == ["m1"], 60)
         assert (app(cluster).read("/files/rows"), rows.read_text()) == ("saved", "newer")
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+async def test_the_old_copy_of_an_unwritten_volume_is_deleted_after_the_release(
+    is_interrupted, monkeypatch
+):
+    async with deployed_on_worker({"image": "app:1", "deploy": ROUTED}) as cluster:
+        node = cluster["w1"]
+        with monkeypatch.context() as patch:
+            if is_interrupted:
+                patch.setattr(KeptVolumes, "_delete_later", lambda *_: None)
+            await deploy(cluster, "s", {"app": {"image": "app:2", "deploy": ROUTED}})
+            assert await cluster.settle()
+        volumes = node.config.state_dir / "volumes"
+        assert not list(volumes.glob("*/split"))
+        assert len(list(volumes.glob(".*.removing"))) == is_interrupted
+        node.power_off()
+        await node.start()
+        assert not list(volumes.glob(".*.removing"))

@@ -11,7 +11,7 @@ volumes/NAME/split/INODE.json  the record of that directory, during an exchange
 
 import contextlib
 import enum
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 from common.disk import atomic_files
@@ -36,10 +36,17 @@ class SplitVolume:
     """The volume whose files are in `data`. Hold its lock. All methods raise OSError.
 
     `checked` has the stamps for `ImageFiles.is_written`, by the inode of each directory.
+    `remove` gets the directory of a split that has ended, and has to free its name.
     """
 
-    def __init__(self, data: Path, checked: dict[str, set[int]] | None = None) -> None:
+    def __init__(
+        self,
+        data: Path,
+        checked: dict[str, set[int]] | None = None,
+        remove: Callable[[Path], object] = remove_tree,
+    ) -> None:
         self._data = data
+        self._remove_directory = remove
         self._checked = {} if checked is None else checked
         self._directory = data.with_name("split")
         self._owners = self._directory / "owners"
@@ -161,7 +168,7 @@ class SplitVolume:
         # First, because the files of a half removed directory would count as deleted by a task.
         self._owners.unlink(missing_ok=True)
         atomic_files.sync_directory(self._directory)
-        remove_tree(self._directory)
+        self._remove_directory(self._directory)
 
     def _exchange(self) -> None:
         for data in (self._data, self.other):
