@@ -4,11 +4,11 @@
 printf 'FROM busybox\nCOPY redis-server /bin/\nVOLUME /data\nCMD ["redis-server"]\n' >Dockerfile
 printf '#!/bin/sh\necho jobs >/data/dump.rdb\nexec sleep 9999\n' >redis-server
 chmod +x redis-server
-shoal build -t "$REGISTRY/$STACK/redis:7" .
-shoal push "$REGISTRY/$STACK/redis:7"
+shoal build -t "$REGISTRY/library/redis:7-$STACK" .
+shoal push "$REGISTRY/library/redis:7-$STACK"
 {
     echo "services:"
-    service cache "image: $REGISTRY/$STACK/redis:7"
+    service cache "image: $REGISTRY/library/redis:7-$STACK"
 } >compose.yaml
 for round in first second; do
     deploy
