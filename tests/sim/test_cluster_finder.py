@@ -62,6 +62,7 @@ def start_beside_a_stopping_task(patch):
 
 def overlook_a_lack_of_room(patch):
     patch.setattr(orchestrator, "_lets_old_stop", lambda *_, **__: False)
+    patch.setattr(orchestrator, "_fits_differently", lambda *_: False)
 
 
 def stop_owners_first(patch):
