@@ -57,6 +57,9 @@ def _on_hung_nodes(history: History) -> Iterator[Finding]:
             or _has_stopped_container(history, service, machine, at_s)
         ):
             continue
+        runs = history.runs_of(service)
+        if spec.has_shared_files and any(r.machine == machine and r.runs_at(at_s) for r in runs):
+            continue  # nothing shows Shoal that other nodes have the files of a bind mount
         for fault in history.faults:
             is_hang = (fault.verb, fault.target) == ("freeze", machine)
             is_known = fault.began_s + _NOTICE_S < at_s < fault.ended_s - _SLACK_S
