@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from lab import images, release
+from lab.api import wait_until
 from lab.upgrade import PRESENT, Upgrade
 from tests.support.lab.hidden_files import hide_from_machines, laptop_directory
 
@@ -57,6 +58,9 @@ def compose_file(version: int, *, crashes: bool = False) -> str:
         "aside": service("start-first", environment={"CRASH": "yes" if crashes else ""}),
         "link": service(volumes=["./public:/www/public:ro", "uploads:/www/storage"]),
     }
+    # An attempt's files are set aside only if the old task goes on, and on the same node.
+    services["aside"]["healthcheck"] = {"test": 'test -z "$$CRASH"', "interval": "1s"}
+    services["aside"]["deploy"]["placement"] = {"constraints": ["node.role==manager"]}
     return json.dumps({"services": services, "volumes": {"uploads": {}}})
 
 
@@ -106,9 +110,10 @@ def test_tasks_stay_and_the_next_release_keeps_the_data(
     inside("redis", "echo jobs >/data/dump.rdb")
     inside("link", "echo photo >/www/storage/photo")
     deploy(old, compose_file(1, crashes=True), exit_code=1)
+    set_aside = "shop_aside-data.set-aside*/_data/app.log"
+    wait_until(lambda: bool(files_on_disk(set_aside)), "a volume that was set aside", 60)
     deploy(old, compose_file(1))
-    logs = files_on_disk("shop_aside-data.set-aside*/_data/app.log")
-    assert logs
+    logs = files_on_disk(set_aside)
     tasks = upgrade.tasks()
 
     for machine in upgrade.documented_order():
