@@ -400,11 +400,11 @@ def discard(part: Path) -> Path | None:
     If the daemon ends before that, its next start deletes the files.
     """
     root = part.parent.parent
-    gone = rename_for_deletion(part, root / f".{part.stat().st_ino}.removing")
-    if gone == part:
+    try:
+        return part.rename(root / f".{part.stat().st_ino}.removing")
+    except OSError:  # the disk is full, or the user has put the volume on another one
         remove_tree(part)
         return None
-    return gone
 
 
 def delete_unused(directory: Path) -> None:

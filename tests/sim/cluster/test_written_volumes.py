@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import errno
+from pathlib import Path
 
 import pytest
 
@@ -420,3 +422,19 @@ async def test_the_old_copy_of_an_unwritten_volume_is_deleted_after_the_release(
         node.power_off()
         await node.start()
         assert not list(volumes.glob(".*.removing"))
+
+
+async def test_a_release_goes_on_if_the_volumes_directory_is_on_another_disk(monkeypatch):
+    rename = Path.rename
+
+    def within_one_disk(source, target):
+        if source.name == "split":
+            raise OSError(errno.EXDEV, "Invalid cross-device link")
+        return rename(source, target)
+
+    monkeypatch.setattr(Path, "rename", within_one_disk)
+    async with deployed_on_worker({"image": "app:1", "deploy": ROUTED}) as cluster:
+        for image in ("app:2", "app:1"):
+            await deploy(cluster, "s", {"app": {"image": image, "deploy": ROUTED}})
+        assert await cluster.settle()
+        assert not list(cluster["w1"].config.state_dir.glob("volumes/*/split"))
