@@ -103,7 +103,7 @@ class Sandbox:
             stdout=log,
             stderr=log,
             cwd=_CODE,
-            env=_environment(),
+            env=_environment() | {USER_VARIABLE: self._user_name()},
             umask=0o022,
             start_new_session=True,
         )
@@ -177,6 +177,15 @@ class Sandbox:
                 f"{other.name}; move them away, or set XDG_DATA_HOME to another directory"
             )
         mark.touch()
+        with contextlib.suppress(KeyError):  # `requirements.py` refuses a user without a name
+            mark.write_text(pwd.getpwuid(os.geteuid()).pw_name)
+
+    def _user_name(self) -> str:
+        """Return the user's name in the cluster, which is root in one that 0.8.0 has created.
+
+        It must not change: a deployment refuses to change variables that another name has stored.
+        """
+        return (self.directory / _MARK).read_text() or "root"
 
     def _record(self) -> _Record | None:
         try:
@@ -198,7 +207,6 @@ def _environment() -> dict[str, str]:
     environment.pop("NOTIFY_SOCKET", None)  # the daemons are no services of systemd
     environment["PATH"] = requirements.search_path()
     environment["XDG_RUNTIME_DIR"] = requirements.runtime_directory()
-    environment[USER_VARIABLE] = pwd.getpwuid(os.geteuid()).pw_name
     environment.setdefault("SHOAL_LAB_PATIENCE", "20")  # the lab's deadlines are meant for tests
     return environment
 

@@ -13,6 +13,7 @@ from cli.client import trial_control
 from cli.client.errors import CliError
 from cli.main import shoal
 from common.config import HttpProxyConfig
+from common.trial_cluster import USER_VARIABLE
 from lab import __main__ as lab_command
 from lab import process
 from lab.cluster import Cluster
@@ -132,6 +133,21 @@ def test_an_interrupted_rm_leaves_no_half_of_a_cluster_to_start(
     assert "partly created or deleted" in CliRunner().invoke(shoal, "dev status").output
     assert dev_rm() == 0
     assert not data.exists()
+
+
+@pytest.mark.parametrize(("is_of_0_8_0", "name"), [(False, "alice"), (True, "root")])
+def test_the_user_keeps_the_name_under_which_variables_are_stored(
+    data: Path, monkeypatch, is_of_0_8_0: bool, name: str
+) -> None:
+    monkeypatch.setattr("pwd.getpwuid", Mock(return_value=Mock(pw_name="alice")))
+    if is_of_0_8_0:
+        (data / "dev").mkdir(parents=True)
+        (data / "dev/created-by-shoal-dev").touch()
+    sandbox = create(data / "dev", "cluster/lab.json")
+    monkeypatch.setattr(subprocess, "Popen", popen := Mock(side_effect=FileNotFoundError))
+    with pytest.raises(FileNotFoundError):
+        sandbox.start("supervisor")
+    assert popen.call_args.kwargs["env"][USER_VARIABLE] == name
 
 
 def test_stop_needs_neither_the_supervisor_nor_pidfds(data: Path, monkeypatch) -> None:
