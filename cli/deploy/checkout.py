@@ -20,7 +20,13 @@ from cli.output import format as fmt
 from cli.waiting.deployment import fetch_history_to_deploy
 from common.compose import stack_spec
 from common.compose.decode_text import FILE_BYTES_MAX, ReadFile
-from common.compose.project import LoadOptions, Project, find_project_name, load_project
+from common.compose.project import (
+    LoadOptions,
+    NoComposeFile,
+    Project,
+    find_project_name,
+    load_project,
+)
 from common.compose.swarm_ignored_keys import DeployedStack
 from common.compose.variable_usage import referenced_variables, service_env_files
 from common.errors import Invalid
@@ -117,14 +123,16 @@ def read_checkout(
 
 
 def read_project_name() -> str:
-    """Return the stack's name by the project alone. Raises UsageError."""
+    """Return the stack's name by the project alone, or "" if it surely has none.
+
+    Raises UsageError if the project cannot be read.
+    """
     try:
-        name = find_project_name(_request(None, GivenOptions((), (), ())), os.environ, _read_file)
+        return find_project_name(_request(None, GivenOptions((), (), ())), os.environ, _read_file)
+    except NoComposeFile as error:
+        return error.stack
     except Invalid as error:
-        raise click.UsageError(f"name the STACK, as no project names it here: {error}") from error
-    if not name:
-        raise click.UsageError(_NO_NAME)
-    return name
+        raise click.UsageError(f"name the STACK, as the project cannot be read: {error}") from error
 
 
 def read_alone(name: str | None, given: GivenOptions) -> Project:

@@ -86,6 +86,14 @@ class Project(msgspec.Struct, frozen=True):
         return [*filter(None, map(str.strip, names))]
 
 
+class NoComposeFile(Invalid):
+    """The directory has no project. `stack` is what COMPOSE_PROJECT_NAME names there, or ""."""
+
+    def __init__(self, directory: Path, stack: str) -> None:
+        super().__init__(f"there is no {USUAL_NAMES[0]} in {directory}: name the file with -f FILE")
+        self.stack = stack
+
+
 class LoadOptions(msgspec.Struct, frozen=True):
     """The compose files to read. Variables such as COMPOSE_FILE replace missing fields."""
 
@@ -190,7 +198,7 @@ def _chosen(
             if path.parent != directory:
                 problems.add_note((), f"the compose file is {path}")
             return (path,)
-    raise Invalid(f"there is no {USUAL_NAMES[0]} in {directory}: name the file with -f FILE")
+    raise NoComposeFile(directory, environment.get(_NAME, ""))
 
 
 def _override_note(reader: "_Files", file: Path, directory: Path) -> str:

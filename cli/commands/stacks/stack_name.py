@@ -12,13 +12,14 @@ def default_stack(client: Client) -> str:
     """Return the name of the project here, or else that of the only stack. Raises UsageError."""
     from cli.deploy.checkout import read_project_name  # imported here, because YAML is slow
 
-    try:
-        return read_project_name()
-    except click.UsageError as error:
-        names = sorted(stack["Name"] for stack in client.get("/shoal/stacks"))
-        if len(names) != 1:
-            known = ", ".join(names) or "none"
-            raise click.UsageError(f"{error.message}\nThe cluster's stacks: {known}") from error
+    if name := read_project_name():
+        return name
+    names = sorted(stack["Name"] for stack in client.get("/shoal/stacks"))
+    if len(names) != 1:
+        raise click.UsageError(
+            "name the STACK, as no project names it here\n"
+            f"The cluster's stacks: {', '.join(names) or 'none'}"
+        )
     click.echo(f"Using the only stack, {names[0]}.", err=True)
     return str(names[0])
 

@@ -3,6 +3,8 @@
 import re
 import signal
 
+import pytest
+
 from common.compose.stack_labels import RESTART_WITH
 from common.model.cluster import Cluster
 from common.model.service import Service
@@ -53,6 +55,23 @@ async def test_readers_take_the_only_stack_unless_the_project_names_one():
         await deploy(cluster, "blog", web)
         for command in readers:
             assert "stacks: blog, shop" in await output_of(cluster, f"stack {command}", code=2)
+
+
+@pytest.mark.parametrize(
+    ("files", "code", "said"),
+    [
+        pytest.param({".env": "COMPOSE_PROJECT_NAME=blog\n"}, 1, "blog", id="no compose file"),
+        pytest.param({"compose.yaml": "name: blog\nservices: [\n"}, 2, "STACK", id="a typo"),
+        pytest.param({}, 0, "A=secret", id="nothing names a stack"),
+    ],
+)
+async def test_a_reader_takes_no_other_stack_than_the_one_that_is_named_here(files, code, said):
+    async with simulated_cluster() as cluster:
+        await deploy(cluster, "shop", {"web": {"image": "web:1"}})
+        await cluster.shoal("stack env set shop A=secret")
+        (cluster.project / "compose.yaml").unlink()
+        cluster.write(files)
+        assert said in await output_of(cluster, "stack env export", code=code)
 
 
 async def test_ps_shows_health_and_ports_and_readers_take_the_name_from_the_project():
