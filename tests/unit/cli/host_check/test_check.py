@@ -187,6 +187,17 @@ def test_a_closed_port_of_encrypted_networks_fails_no_machine(firewall: Firewall
     assert [one.subject for one in others] == ["kernel"]
 
 
+def test_a_kernel_without_fib_expressions_gets_an_error() -> None:
+    config = "".join(f"{option}=y\n" for option in MODULES.values() if "FIB" not in option)
+    modules = {
+        name: read_facts.kernel_module_state(name, option, "", "", config)
+        for name, option in MODULES.items()
+    }
+    [found] = problems(kernel=KERNEL._replace(modules=modules))
+    assert found.level == "error"
+    assert "lacks nft_fib_ipv4:" in found.text
+
+
 def test_errors_are_listed_before_warnings() -> None:
     found = run_host_checks(GOOD._replace(synchronized=False, cgroups=CgroupFacts(0, frozenset())))
     assert [finding.level for finding in found][:3] == ["error", "warning", "ok"]
