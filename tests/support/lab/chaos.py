@@ -206,6 +206,7 @@ class Chaos:
             self._note(f"{machine.name}: {name}, for {lasts_s:g} s")
             answers = self.story.hiccup(machine, faults.HICCUPS[name](machine), lasts_s)
             self._converge(self.cluster.machines)
+            self._wait_writable()
             if answers.failed:
                 raise Broken(f"the hiccup lost requests: {answers.failures}")
             changed = before ^ self._live_containers()
@@ -213,6 +214,13 @@ class Chaos:
             if changed or len(runs) != count:
                 raise Broken(f"the hiccup replaced tasks: {_short(changed)}\n{self.describe()}")
         self.story.shoal(self._manager(), "service", "rm", "job")
+
+    def _wait_writable(self) -> None:
+        """Reads do not show that a manager has found the leader: without one, they are stale."""
+        began = time.monotonic()
+        for manager in self._managers(self.cluster.machines):
+            wait_until(partial(self.story.write, manager), f"{manager.name} takes a write", AGREE_S)
+        self._note(f"all managers take writes after {time.monotonic() - began:.1f} s")
 
     def _live_containers(self) -> set[str]:
         machines = self.cluster.machines
