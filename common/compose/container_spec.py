@@ -27,7 +27,7 @@ _PROPAGATION = ("shared", "slave", "private", "rshared", "rslave", "rprivate")
 
 def drop_empty_values(spec: Spec) -> Spec:
     """Return `spec` without missing and empty values. The values false and 0 stay."""
-    return {name: value for name, value in spec.items() if value not in (None, "", [], {}, ())}
+    return {name: value for name, value in spec.items() if value or value == 0}
 
 
 def convert_container(
@@ -111,6 +111,8 @@ def _note_empty_commands(section: Section) -> None:
 
 
 def _health(section: Section) -> Spec:
+    if not section.key_names():
+        return {}
     test = section.get_raw("test")
     found = section.get_strings("test")
     if isinstance(test, str):

@@ -5,7 +5,7 @@ Keys that no caller has read are reported as problems, except extensions (x-…)
 
 import difflib
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, TypeVar
 
@@ -60,10 +60,12 @@ class Section:
     def get_string(self, name: str) -> str:
         """Return the text at `name`, or "" if it is missing."""
         value = self.get_raw(name)
+        if value is None:
+            return ""
         if isinstance(value, dict | list):
             self.add_error(name, "has to be a text")
             return ""
-        return "" if value is None else str(value)
+        return str(value)
 
     def get_strict_string(self, name: str) -> str:
         """Like `text`, for a value that must not be empty just because a variable is not set."""
@@ -137,13 +139,14 @@ class Section:
     def get_strings(self, name: str) -> list[str]:
         """Return the list of texts at `name`. The file may have a single text instead."""
         value = self.get_raw(name)
+        if value is None:
+            return []
         if isinstance(value, str):
             return [value]
-        found = value if isinstance(value, list) else [] if value is None else [{}]
-        if any(isinstance(item, dict | list) for item in found):
+        if not isinstance(value, list) or any(isinstance(item, dict | list) for item in value):
             self.add_error(name, "has to be a list of texts")
             return []
-        return ["" if item is None else item for item in found]
+        return ["" if item is None else item for item in value]
 
     def get_command(self, name: str) -> list[str] | None:
         """Return the words of the command at `name`. A single text is split as in a shell."""
@@ -220,10 +223,9 @@ class Section:
 
         Services do not support these keys. `remedies` says what to do instead.
         """
-        for name, remedy in remedies.items():
-            if self.has_value(name):
-                text = f"is not supported for services: {remedy}"
-                self.problems.add((*self.keys, name), text, is_unsupported=True)
+        for name in self._with_values(remedies):
+            text = f"is not supported for services: {remedies[name]}"
+            self.problems.add((*self.keys, name), text, is_unsupported=True)
 
     def note_ignored_keys(self, reasons: Mapping[str, str], *, is_harmless: bool = False) -> None:
         """Add a note for each key of this section that is in `reasons` and has a value.
@@ -231,9 +233,13 @@ class Section:
         Shoal ignores these keys, as `docker stack deploy` does.
         """
         report = self.add_verbose_note if is_harmless else self.add_note
-        for name, reason in reasons.items():
-            if self.has_value(name):
-                report(name, f"is left out: {reason}")
+        for name in self._with_values(reasons):
+            report(name, f"is left out: {reasons[name]}")
+
+    def _with_values(self, names: Collection[str]) -> list[str]:
+        """Return those of `names` that have a value. All of them count as read."""
+        self._known.update(names)
+        return [name for name in names if name in self._values and self.has_value(name)]
 
     def report_unknown_keys(self) -> None:
         """Add a problem for each key that no method has read, except extensions (x-…)."""
@@ -256,6 +262,8 @@ class Section:
         Return None if there is no text. For a wrong value, add a problem, and return None, too.
         """
         value = self.get_raw(name)
+        if value is None:
+            return None
         text = self.get_string(name)
         if not text:
             if isinstance(value, str):

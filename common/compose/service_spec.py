@@ -351,6 +351,8 @@ def _logging(section: Section) -> Spec:
 
 def _policy(deploy: Section, name: str) -> Spec:
     policy = deploy.section(name)
+    if not policy.key_names():
+        return {}
     found = {
         "Parallelism": policy.get_int("parallelism"),
         "Delay": policy.get_duration("delay"),

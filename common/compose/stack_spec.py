@@ -500,6 +500,8 @@ def _overlay_options(network: Section) -> dict[str, str]:
 def _unneeded(project: Project, active: Iterable[str], kind: str) -> set[str]:
     """Return the keys of the secrets or configs of other profiles that are not deployed."""
     top = Section(project.tree, (), ComposeProblems())
+    if not top.section(kind).key_names():
+        return set()
     every = top.sections("services")
     others = _sources(every.values(), kind) - _sources([every[name] for name in active], kind)
     for_builds = _build_secrets(every.values()) if kind == "secrets" else set()

@@ -117,6 +117,8 @@ def service_env_files(project: Project) -> set[str]:
 
 def newly_unset_variables(project: Project, spec: Spec, deployed: DeployedStack) -> list[str]:
     """Return the variables that have a value in the deployed stack, and would lose it unasked."""
+    if not deployed.services and not deployed.read_tree():
+        return []
     store, found = project.env_store, set[str]()
     # Without stored variables, a default is suspect, too.
     is_bare = store.inputs is None and not store.project_files
