@@ -124,7 +124,8 @@ class VolumeHomeReconciler:
             self._services |= {
                 service.id: None for service in consumers.services_mounting(tx, name)
             }
-        for id in _some(tx, self._services):
+        # The remaining volumes may name the same services, whose tasks would be noted in each pass.
+        for id in () if self._shared else _some(tx, self._services):
             self._tasks |= {t.id: None for t in tx.find(Task, service_id=id) if nodes.is_placed(t)}
         for slot in _some(tx, self._slots):
             self._tasks |= {t.id: None for t in tx.find(Task, slot=slot) if nodes.is_placed(t)}
