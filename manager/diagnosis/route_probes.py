@@ -29,8 +29,10 @@ async def probe_now(
         tasks = [task for task, _ in _start(monitor, whole, services, loop_time())]
         if tasks:
             await asyncio.wait(tasks)
+        if not tasks or not any(map(_is_repeated, monitor.pages.results.values())):
+            return
         names = [route.name for route in monitor.watched_pages(whole, services)]
-        while tasks and any(_is_repeated(monitor.pages.results.get(name)) for name in names):
+        while any(_is_repeated(monitor.pages.results.get(name)) for name in names):
             await monitor.pages.wait_for_result()
 
 

@@ -35,16 +35,15 @@ _GUIDE = "docs/guides/volumes.md"
 
 def find_volume_hazards(view: View, service: Service) -> Iterator[Problem]:
     """Yield what stays true of the volumes of `service` until the user acts."""
-    for record in (
-        () if consumers.is_helper_job(service.spec) else records.list_for_service(view, service)
-    ):
+    own = () if consumers.is_helper_job(service.spec) else records.list_for_service(view, service)
+    for record in own:
         yield from _check_copies(view, service, record)
         yield from _check_replicas(view, service, record)
         yield from _check_writers(view, service, record)
     yield from () if consumers.is_helper_job(service.spec) else _check_options(view, service)
     yield from _check_mounted_databases(view, service)
     # While an update waits, tasks go on with volumes that the spec no longer has.
-    known = set(local_volumes.volume_record_names(service))
+    known = {record.id for record in own}
     for task in view.find(Task, service_id=service.id) if service.previous_spec else ():
         spec = task.spec
         if spec.container_spec == service.spec.task_template.container_spec:
