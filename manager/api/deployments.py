@@ -96,6 +96,7 @@ from manager.store.node_version_checks import cluster_supports, nodes_support
 from manager.store.store import Store, Tx, View
 from manager.verdicts import progress, task_waits
 from manager.verdicts.failure_tracker import RolloutFailure
+from manager.verdicts.rollout_evaluator import ProgressByService
 
 NOTES_MAX = 200
 ID_MAX = 64  # characters in the id of a request, or the digest of a note
@@ -672,8 +673,15 @@ class Deployments:
 
         _write_for(sender, tx, write)
 
-    def finish(self, tx: Tx, deployment: Deployment, state: str, failure: RolloutFailure) -> None:
-        ended = _end(tx, deployment, state, failure, self._clock.now())
+    def finish(
+        self,
+        tx: Tx,
+        deployment: Deployment,
+        state: str,
+        failure: RolloutFailure,
+        found: ProgressByService | None = None,
+    ) -> None:
+        ended = _end(tx, deployment, state, failure, self._clock.now(), found)
         if state == FAILED:
             failure_cleanup.cancel_pending_work(tx, ended)
         returning = carried_steps.returning_steps(ended) if state == FAILED else ()
@@ -803,12 +811,17 @@ def _with_contents(view: View, deployment: Deployment, desired: DeploymentConten
 
 
 def _end(
-    tx: Tx, deployment: Deployment, state: str, failure: RolloutFailure, now: dt.datetime
+    tx: Tx,
+    deployment: Deployment,
+    state: str,
+    failure: RolloutFailure,
+    now: dt.datetime,
+    known: ProgressByService | None = None,
 ) -> Deployment:
     specs = {spec.name: spec.task_template for spec in contents.unpack(deployment).stack.services}
 
     def ended(step: DeploymentStep) -> DeploymentStep:
-        found = progress.evaluate_deploy_step(tx, step, now)
+        found = known[step.name] if known else progress.evaluate_deploy_step(tx, step, now)
         service = tx.get(Service, step.service_id)
         auth = pull_credentials.find(service, specs[step.name]) if service else None
         return replace(step, status=found.text, is_ready=found.is_ready, auth=auth)

@@ -28,7 +28,6 @@ from common.model.service import (
     UpdateConfig,
     UpdateStatus,
 )
-from common.model.stack_run import is_one_off_run
 from common.model.task import Task, TaskState
 from manager.access.authorization import authorize_new_names
 from manager.access.label_permissions import without_sources
@@ -281,9 +280,8 @@ def mark_service_removed(tx: Tx, service: Service) -> None:
     """
     name = service.spec.name
     tx.put(replace(service, pending_delete=True))
-    for run in [one for one in tx.all(Service) if is_one_off_run(one)]:
-        if run.spec.labels[extension_labels.RUN_OF] == name:
-            tx.put(replace(run, pending_delete=True))
+    for run in tx.find(Service, run_of=name):
+        tx.put(replace(run, pending_delete=True))
     for job_name in (backup_job_name(name), restore_job_name(name)):
         for job in tx.find(Service, name=job_name.lower()):
             if job.spec.labels.get(extension_labels.BACKUP_OF) == name:

@@ -22,7 +22,12 @@ from manager.store.watch import Kinds
 from manager.verdicts import fronts, progress
 from manager.verdicts.failure_tracker import FailureTracker, RolloutFailure
 from manager.verdicts.progress import ProgressState, ServiceProgress
-from manager.verdicts.rollout_evaluator import RolloutEvaluator, RouteChecker, poll_interval
+from manager.verdicts.rollout_evaluator import (
+    ProgressByService,
+    RolloutEvaluator,
+    RouteChecker,
+    poll_interval,
+)
 
 TICK = dt.timedelta(seconds=0.25)  # tasks become stable, and routes answer, without an event
 QUICK_TICK = dt.timedelta(seconds=0.02)  # most routes and ports answer within it
@@ -37,8 +42,14 @@ class DeploymentWriter(Protocol):
         """Give the first of these held services their specs. After a ShoalError, none has it."""
 
     def finish(
-        self, tx: Tx, deployment: Deployment, state: str, failure: RolloutFailure
-    ) -> None: ...
+        self,
+        tx: Tx,
+        deployment: Deployment,
+        state: str,
+        failure: RolloutFailure,
+        found: ProgressByService | None = None,
+    ) -> None:
+        """Store the outcome. `found` has the progress of the steps in `tx`, if that is known."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -126,7 +137,7 @@ class Deployer:
         state, reason, task = followed.judge.evaluate(found, now)
         if state is not VerdictState.WAITING:
             outcome = FAILED if state is VerdictState.FAILED else SUCCEEDED
-            self._writes.finish(tx, deployment, outcome, RolloutFailure(reason, task))
+            self._writes.finish(tx, deployment, outcome, RolloutFailure(reason, task), found)
             return
         are_ready = all(service.is_ready for service in found.values())
         followed.ready_looks = followed.ready_looks + 1 if are_ready else 0

@@ -49,14 +49,15 @@ def _has_passed_before(view: View, task: Task) -> bool:
 
 def _is_awaited(view: View, deployment: Deployment, task: Task) -> bool:
     name = task.service_annotations.name.lower()
-    members = {step.name.lower() for step in deployment.all_steps}
-    return any(
-        dependency.condition == "healthy"
-        and name in extensions.candidate_service_names(other.spec, dependency.name)
+    waiting = {
+        other.spec.name.lower()
         for other in view.find(Service, awaits=name)
-        if not other.pending_delete and other.spec.name.lower() in members
+        if not other.pending_delete
         for dependency in extensions.parse_stored(other.spec).depends_on
-    )
+        if dependency.condition == "healthy"
+        and name in extensions.candidate_service_names(other.spec, dependency.name)
+    }
+    return bool(waiting) and any(step.name.lower() in waiting for step in deployment.all_steps)
 
 
 def _command(task: Task) -> tuple[str, ...]:

@@ -303,9 +303,9 @@ def check_no_conflicting_run(view: View, before: Service, wanted: Service) -> No
     if _keeps_running(before) or wanted.spec.mode.is_job or not defaults.replicas(wanted.spec):
         return
     name = before.spec.name
-    for run in view.all(Service):
+    for run in view.find(Service, run_of=name):
         own = run.spec.task_template.container_spec
-        if run.spec.labels.get(labels.RUN_OF) != name or run.pending_delete or own is None:
+        if run.pending_delete or own is None:
             continue
         is_server = _names_server(own) or _is_own_command(before, own)
         has_ended = any(task.status.state.has_ended for task in view.find(Task, service_id=run.id))

@@ -6,6 +6,7 @@ changes take effect together or not at all.
 
 import datetime as dt
 from collections.abc import Hashable, Iterator
+from operator import attrgetter
 from typing import Any, TypeVar, cast
 
 from msgspec.structs import force_setattr, replace
@@ -30,6 +31,8 @@ ENTRY_BYTES_MAX = 1_500_000  # a log entry with this many bytes accepts no furth
 # A log entry with this many changes accepts no further transactions, because applying it blocks the
 # event loop.
 ENTRY_CHANGES_MAX = 500
+
+_AGE = attrgetter("created_at", "id")
 
 O = TypeVar("O", bound=Object)  # noqa: E741 - the stored kind, as usual for a type variable
 
@@ -61,7 +64,7 @@ class View:
             raise TypeError(f"find takes one index at a time, not {', '.join(by)}")
         found = table.find(*by.popitem()) if by else list(table.all())
         if len(found) > 1:
-            found.sort(key=_age)
+            found.sort(key=_AGE)
         return cast("list[O]", found)
 
     def has(self, kind: type[Object], **by: Hashable) -> bool:
@@ -79,10 +82,6 @@ class View:
         """Return the number of objects of `kind`, or the number that `find` would return."""
         table = self._tables.table(kind)
         return table.count(*by.popitem()) if by else len(table)
-
-
-def _age(object: Object) -> tuple[dt.datetime, str]:
-    return object.created_at, object.id
 
 
 class Tx(View):

@@ -14,8 +14,12 @@ from manager.volume_rules import records
 def has_stale_dump(view: View, task: Task, node_id: str) -> bool:
     """Return `Task.has_stale_dump` for a single replica whose placement has just been recorded."""
     container = task.spec.container_spec or ContainerSpec()
-    if not may_be_cache(task.service_annotations.labels, container):
-        return False
+    # In this order, because few tasks miss a dump, and classifying each one takes long.
+    is_stale = _would_miss_dump(view, task, container, node_id)
+    return is_stale and may_be_cache(task.service_annotations.labels, container)
+
+
+def _would_miss_dump(view: View, task: Task, container: ContainerSpec, node_id: str) -> bool:
     has_run = False
     for earlier in reversed(view.find(Task, slot=(task.service_id, task.slot))):
         has_run = earlier.status.state is TaskState.RUNNING or earlier.status.ran_s > 0

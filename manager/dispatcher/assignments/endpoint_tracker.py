@@ -141,11 +141,12 @@ class EndpointTracker:
     def proxies_for_service(self, service_id: str, networks: frozenset[str]) -> PossibleProxies:
         """Return who may keep a list of the service's tasks on these networks."""
         containers = {item.network_id for item in self._containers.values()}
+        is_served = any(self._index.serving_tasks(service_id))
+        # When a whole stack stops, none is served, and each has all others as its neighbours.
         neighbours = {
             id: [self._index.services[other] for other in self._users_of(id) - {service_id}]
-            for id in networks
+            for id in (networks if is_served else ())
         }
-        is_served = any(self._index.serving_tasks(service_id))
         service = self._index.services.get(service_id)
         return possible_proxies(service, neighbours, containers, is_served=is_served)
 
