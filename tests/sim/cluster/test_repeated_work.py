@@ -10,20 +10,27 @@ from unittest.mock import patch
 import pytest
 
 from cli.deploy import stack_size
-from common.compose import service_spec
+from common.compose import service_spec, variable_usage
 from common.compose.project import LoadOptions, load_project
+from common.compose.section_reader import Section
 from common.compose.stack_spec import convert_stack
+from common.model.deployment import Deployment
 from common.model.service import Service
 from common.volumes import service_kind
+from manager.api import services as service_api
+from manager.api import stack_stop
 from manager.backups import coverage
 from manager.backups.restore import recovery_groups
+from manager.deployments import health_rule
+from manager.dispatcher.assignments import endpoint_tracker
 from manager.dry_run.planner import Planner
-from manager.orchestrator import dependencies
+from manager.orchestrator import dependencies, volume_home_reconciler
+from manager.routes.monitor import RouteMonitor
 from manager.scheduler import scheduler
 from manager.specs import extensions, local_volumes
 from manager.verdicts import progress
 from manager.volume_operations import drain_moves, move_plan
-from manager.volume_rules import consumers, sharing
+from manager.volume_rules import consumers, record_updates, sharing, stale_dumps
 from node.host.daemon_limits import API_BODY_LIMIT
 from tests.sim.cluster.steps import deploy, output_of, placing_on
 from tests.support.cluster.backup_repository import BackupRepository
@@ -193,6 +200,114 @@ async def test_an_idle_cluster_does_not_look_for_volumes_to_back_up(monkeypatch,
         with counting(coverage, "covered_volumes") as searches:
             await asyncio.sleep(60)
         assert not searches.call_count
+
+
+async def test_the_task_of_a_service_with_many_volumes_is_not_noted_in_each_pass(monkeypatch):
+    monkeypatch.setattr(volume_home_reconciler, "PER_PASS", 2)
+    async with simulated_cluster() as cluster:
+        await deploy_stores(cluster, 1, 20)
+        with counting(record_updates, "record_running_task") as notes:
+            await cluster.shoal("service update --label-add team=a a_s0")
+            await asyncio.sleep(5)
+        assert notes.call_count == 1
+
+
+def plain_services(count):
+    return {f"s{n}": {"image": "web:1"} for n in range(count)}
+
+
+@contextlib.contextmanager
+def costs_of(owner, name, total):
+    """Yield by how much each call raises `total()`."""
+    costs, function = [], getattr(owner, name)
+
+    def measure(*args):
+        before = total()
+        result = function(*args)
+        costs.append(total() - before)
+        return result
+
+    with patch.object(owner, name, measure):
+        yield costs
+
+
+@pytest.mark.parametrize(
+    ("command", "owner", "name"),
+    [("start", stack_stop, "start_service"), ("rm", service_api, "mark_service_removed")],
+)
+async def test_the_runs_of_a_service_are_found_without_reading_the_others(
+    monkeypatch, command, owner, name
+):
+    async with simulated_cluster() as cluster:
+        await deploy(cluster, "a", plain_services(5))
+        await cluster.shoal("stack stop a")
+        reads = count_reads(monkeypatch)
+        with costs_of(owner, name, lambda: reads[Service]) as costs:
+            await cluster.shoal("stack", command, "a")
+        assert costs == [0] * 5
+
+
+async def test_a_task_that_nothing_awaits_costs_no_search_among_the_steps(monkeypatch):
+    reads, steps = [], Deployment.all_steps.fget
+    monkeypatch.setattr(Deployment, "all_steps", property(lambda d: reads.append(d) or steps(d)))
+    async with simulated_cluster() as cluster:
+        with costs_of(health_rule, "_is_awaited", lambda: len(reads)) as costs:
+            await deploy(cluster, "a", plain_services(2))
+        assert set(costs) == {0}
+
+
+async def test_a_stack_that_stops_looks_for_no_proxies_among_its_services():
+    async with simulated_cluster() as cluster:
+        await deploy(cluster, "a", plain_services(3))
+        with counting(endpoint_tracker, "possible_proxies") as searches:
+            await cluster.shoal("stack stop a")
+        assert [call.args[1] for call in searches.call_args_list] == [{}] * 3
+
+
+async def test_a_task_that_returns_to_its_node_is_not_classified_for_a_stale_dump():
+    async with simulated_cluster() as cluster:
+        await deploy(cluster, "a", plain_services(2))
+        await cluster.shoal("stack stop a")
+        with (
+            counting(stale_dumps, "has_stale_dump") as questions,
+            counting(stale_dumps, "may_be_cache") as kinds,
+        ):
+            await cluster.shoal("stack start a")
+        assert (questions.call_count, kinds.call_count) == (2, 0)
+
+
+async def test_the_look_that_ends_a_deployment_evaluates_each_step_once():
+    async with simulated_cluster() as cluster:
+        with calls_by_view(progress, "evaluate_deploy_step") as looks:
+            await deploy(cluster, "a", plain_services(3))
+        assert max(looks.values()) == 3
+
+
+async def test_a_diagnosis_lists_volumes_once_and_working_routes_twice():
+    async with simulated_cluster() as cluster:
+        await deploy_stores(cluster, 1, 1, deploy={"labels": {"shoal.route": "a.test:80"}})
+        with (
+            counting(local_volumes, "volume_record_names") as volumes,
+            counting(RouteMonitor, "watched_pages") as pages,
+        ):
+            await cluster.shoal("why")
+        assert (volumes.call_count, pages.call_count) == (1, 2)
+
+
+async def test_a_new_stack_is_not_searched_for_lost_variables():
+    async with simulated_cluster() as cluster:
+        cluster.write({"compose.yaml": json.dumps({"services": plain_services(1)})})
+        with counting(variable_usage, "_env") as comparisons:
+            await cluster.shoal("stack plan a")
+        assert not comparisons.call_count
+
+
+def test_few_of_the_keys_that_a_service_lacks_are_read_twice(tmp_path):
+    (tmp_path / "compose.yaml").write_text(json.dumps({"services": plain_services(100)}))
+    project = load_project(LoadOptions(tmp_path, name="x"), {}, Path.read_bytes)
+    with counting(Section, "get_raw") as reads:
+        convert_stack(project, "x")
+    assert reads.call_count < 100 * 160
 
 
 async def test_far_too_many_services_are_refused_before_any_is_converted(monkeypatch):
