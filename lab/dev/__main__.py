@@ -1,12 +1,11 @@
 """The steps of `shoal dev` outside of the namespaces. The command may not import the lab."""
 
 import contextlib
-import json
 import os
 import signal
-import socket
 import sys
 import time
+import tomllib
 from pathlib import Path
 
 import msgspec
@@ -15,7 +14,8 @@ from common import trial_cluster
 from common.config import HttpProxyConfig, load_config
 from lab.dev import requirements
 from lab.dev.proxies import loopback_warning
-from lab.dev.sandbox import NotOurs, Sandbox
+from lab.dev.sandbox import NotOurs, Sandbox, is_listening
+from lab.dev.settings import dropped_settings, stored_settings
 from lab.namespaces import LabError
 
 _NETWORK = (
@@ -41,32 +41,38 @@ def _proxy_settings(sandbox: Sandbox, config: Path | None) -> HttpProxyConfig:
     if config:
         return load_config(config).proxies
     try:
-        stored = json.loads((sandbox.directory / trial_cluster.DESCRIPTION).read_bytes())
-        return msgspec.convert(stored["settings"]["proxies"], HttpProxyConfig)
-    except (OSError, KeyError, ValueError):
+        return msgspec.convert(stored_settings(sandbox.directory)["proxies"], HttpProxyConfig)
+    except (KeyError, ValueError):
         return HttpProxyConfig()
+
+
+def _name_dropped_settings(sandbox: Sandbox, config: Path) -> None:
+    """Their values are not shown, because a proxy's address may have a password."""
+    new = tomllib.loads(config.read_text(encoding="utf-8-sig"))
+    if dropped := dropped_settings(stored_settings(sandbox.directory), new):
+        print(
+            f"WARNING: {config} replaces all earlier settings, and lacks: {', '.join(dropped)}",
+            file=sys.stderr,
+        )
 
 
 def _launch(sandbox: Sandbox, config: Path | None) -> None:
     """Start the supervisor unless it runs, and wait until it answers."""
     if not sandbox.is_running:
         _check(sandbox, config)
+        if config:
+            _name_dropped_settings(sandbox, config)
     log = sandbox.directory / trial_cluster.LOG
     with sandbox.locked():
         if not sandbox.is_running:
             with log.open("wb") as output:
                 sandbox.start("supervisor", _NETWORK, output)
-        while not _accepts(sandbox.directory / trial_cluster.CONTROL_SOCKET):
+        while not is_listening(sandbox.directory / trial_cluster.CONTROL_SOCKET):
             if not sandbox.is_running:
                 sandbox.kill()
                 said = log.read_text(errors="replace").strip()
                 raise LabError(f"the trial cluster cannot start; {log} says:\n{said}")
             time.sleep(0.05)
-
-
-def _accepts(path: Path) -> bool:
-    with socket.socket(socket.AF_UNIX) as connection:
-        return connection.connect_ex(str(path)) == 0
 
 
 def _demo(sandbox: Sandbox) -> int:

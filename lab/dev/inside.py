@@ -9,6 +9,7 @@ from common.trial_cluster import CLUSTER
 from lab.cluster import Cluster
 from lab.dev import supervisor
 from lab.dev.network import run_program
+from lab.dev.settings import SETTINGS
 from lab.machine import DaemonEnded
 from lab.namespaces import LabError
 
@@ -32,7 +33,7 @@ def main() -> None:
         if role == "demo":
             from lab import demo
 
-            demo.run(Cluster(CLUSTER, root=_DATA, settings=supervisor.SETTINGS))
+            demo.run(Cluster(CLUSTER, root=_DATA, settings=SETTINGS))
         else:
             supervisor.serve(Cluster(CLUSTER, root=_DATA), _DATA)
     except (LabError, DaemonEnded) as error:

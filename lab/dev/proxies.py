@@ -6,6 +6,11 @@ from urllib.parse import urlsplit
 from common.config import HttpProxyConfig
 from common.wire.http_proxies import effective_proxies, is_loopback, proxy_for
 
+_FAILING = {
+    "https": "pulls and builds",
+    "http": "requests by plain HTTP, as to a registry without TLS,",
+}
+
 
 def loopback_warning(settings: HttpProxyConfig, environment: Mapping[str, str]) -> str:
     """Return a warning, or "". It is no refusal, because loaded images need no proxy."""
@@ -16,9 +21,10 @@ def loopback_warning(settings: HttpProxyConfig, environment: Mapping[str, str]) 
         if not is_loopback(address):
             continue
         source = f"proxies.{scheme} of --config" if setting else f"{scheme}_proxy"
+        option = " --config FILE" if setting else ""
         return (
-            f"pulls and builds will fail: the machines cannot reach the proxy at {address}. Let "
+            f"{_FAILING[scheme]} will fail: the machines cannot reach the proxy at {address}. Let "
             f"it listen at another address of this computer, and name that in {source}, or do "
-            "without it. Then run: shoal dev stop; shoal dev up"
+            f"without it. Then run: shoal dev stop; shoal dev up{option}"
         )
     return ""

@@ -1,12 +1,14 @@
 """Starts a program in rootlesskit's namespaces and a cgroup of its own, and removes all again."""
 
 import contextlib
+import errno
 import fcntl
 import os
 import pwd
 import secrets
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -194,6 +196,13 @@ class Sandbox:
             return None
         # After a reboot, another process may have the same id and start time.
         return record if record.boot_id == _boot_id() else None
+
+
+def is_listening(path: Path) -> bool:
+    """Whether a process listens at a Unix socket. Does not wait for one that is frozen."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.setblocking(False)
+        return connection.connect_ex(str(path)) in (0, errno.EAGAIN)
 
 
 def _in_scope(name: str) -> list[str]:

@@ -21,12 +21,12 @@ from lab.api import wait_until
 from lab.cluster import Cluster
 from lab.dev import network
 from lab.dev.ports import Ports
-from lab.dev.sandbox import ROOTLESSKIT
+from lab.dev.sandbox import ROOTLESSKIT, is_listening
+from lab.dev.settings import SETTINGS
 from lab.machine import DaemonEnded, Machine
 from lab.namespaces import LabError
 
-# These would judge by the whole computer's memory and disk, which other programs fill.
-SETTINGS: dict[str, Any] = {"resource_guards": False, "image_cleanup": {"disk_percent": 100}}
+_LOG_BYTES_MAX = 10 << 20
 _MANAGERS = 3
 _REFRESH_S = 1.0
 _SHUTDOWN_S = 1800  # as long as systemd waits for the containers of a real node
@@ -53,8 +53,9 @@ class Supervisor:
         elif request["Action"] != "status":
             with self._changing:
                 self._change(request)
+        # A daemon that ends at each start has a process for much of the time, but no socket.
         machines = [
-            {"Name": m.name, "IsRunning": m in self._on, "HasDaemon": m.daemon is not None}
+            {"Name": m.name, "IsRunning": m in self._on, "HasDaemon": is_listening(m.api.path)}
             for m in self._cluster.machines
         ]
         return {"Machines": machines, "Socket": self._linked, "Ports": self.ports.refresh()}
@@ -213,6 +214,10 @@ def _restart(machine: Machine) -> None:
     if machine.init is None:  # more than the daemon has ended
         machine.halt()
         _boot(machine)
+    # As with systemd, the restarts have no limit. But no journal limits what they log.
+    with contextlib.suppress(FileNotFoundError):
+        if machine.log.stat().st_size > _LOG_BYTES_MAX:
+            machine.log.replace(f"{machine.log}.1")
     machine.launch_daemon()
 
 

@@ -41,7 +41,7 @@ def dev() -> None:
     "--config",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Settings for all daemons, as in shoald.toml (default: as before).",
+    help="Replace the settings of all daemons, as in shoald.toml (default: as before).",
 )
 def up(machines: int | None, config: Path | None) -> None:
     """Create the trial cluster, or start it again.
@@ -180,7 +180,10 @@ def _show(state: dict[str, Any]) -> None:
 def _state_of(machine: dict[str, Any]) -> str:
     if not machine["IsRunning"]:
         return "stopped"
-    return "running" if machine.get("HasDaemon", True) else "restarting its daemon"
+    if machine.get("HasDaemon", True):
+        return "running"
+    log = Path(trial_cluster.directory(), trial_cluster.CLUSTER, machine["Name"], "daemon.log")
+    return f"restarting its daemon; see {log}"
 
 
 def _show_stopped() -> None:

@@ -1,5 +1,6 @@
 """The decisions of `shoal dev` that need no namespaces."""
 
+import json
 import os
 import signal
 import subprocess
@@ -17,12 +18,14 @@ from common.trial_cluster import USER_VARIABLE
 from lab import __main__ as lab_command
 from lab import process
 from lab.cluster import Cluster
+from lab.dev import __main__ as steps
 from lab.dev import requirements
 from lab.dev import sandbox as sandboxes
 from lab.dev.port_plan import Target, choose_targets
 from lab.dev.proxies import loopback_warning
 from lab.dev.requirements import describe_programs, range_to_add
 from lab.dev.sandbox import Sandbox
+from lab.dev.settings import SETTINGS
 from lab.namespaces import LabError
 
 
@@ -193,3 +196,35 @@ def test_only_a_proxy_that_would_be_used_at_loopback_is_named(settings, environm
     said = loopback_warning(HttpProxyConfig(**settings), environment)
     assert f"name that in {named}," in said if named else said == ""
     assert "secret" not in said
+
+
+def test_pulls_are_said_to_fail_only_with_the_proxy_for_https() -> None:
+    proxy = "http://127.0.0.1:3128"
+    for_https = loopback_warning(HttpProxyConfig(https=proxy), {})
+    assert for_https.startswith("pulls and builds will fail")
+    assert for_https.endswith("shoal dev up --config FILE")
+    for_http = loopback_warning(HttpProxyConfig(), {"http_proxy": proxy})
+    assert for_http.startswith("requests by plain HTTP")
+    assert for_http.endswith("shoal dev up")
+
+
+@pytest.mark.parametrize(
+    ("earlier", "dropped"),
+    [
+        ({}, ""),
+        ({"mtu": 1300}, ""),
+        ({"insecure_registries": ["r"]}, "insecure_registries"),
+        ({"resource_guards": True}, "resource_guards"),
+        ({"proxies": {"http": "http://a:1", "https": "http://a:1"}}, "proxies.https"),
+    ],
+)
+def test_a_new_file_names_the_settings_that_it_drops(data, monkeypatch, capsys, earlier, dropped):
+    sandbox = create(data / "dev", "cluster/lab.json")
+    (data / "dev/cluster/lab.json").write_text(json.dumps({"settings": SETTINGS | earlier}))
+    config = data / "new.toml"
+    config.write_text('mtu = 1400\nproxies.http = "http://b:1"')
+    monkeypatch.setattr(steps, "_check", Mock())
+    monkeypatch.setattr(steps, "is_listening", Mock())
+    monkeypatch.setattr(sandbox, "start", Mock())
+    steps._launch(sandbox, config)
+    assert capsys.readouterr().err.strip().rpartition("lacks: ")[2] == dropped

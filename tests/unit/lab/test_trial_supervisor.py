@@ -1,5 +1,6 @@
 """Where the socket and the ports of the trial cluster lead, and which daemons start again."""
 
+import socket
 import threading
 from pathlib import Path
 from unittest.mock import Mock
@@ -19,6 +20,7 @@ class FakeMachine:
         self.swarm = {"NodeID": name, "LocalNodeState": "active", "ControlAvailable": True}
         self.api = Mock(path=directory / name, get=lambda *_: {"Swarm": self.swarm})
         self.halt = Mock()
+        self.log = directory / f"{name}.log"
 
     def start_daemon(self) -> None:
         self.daemon = Mock(signal=lambda _: setattr(self, "daemon", None))
@@ -93,3 +95,25 @@ def test_a_stop_does_not_wait_for_a_start_that_hangs(trial: Trial) -> None:
         trial.do("start", "m1")
     stop.join()
     assert not any(machine.daemon for machine in trial.cluster.machines)
+
+
+def test_a_daemon_counts_only_once_it_listens(trial: Trial) -> None:
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(str(trial.cluster.machine("m2").api.path))
+        listener.listen(0)
+        for _ in range(3):  # nobody accepts, so the queue gets full
+            machines = trial.supervisor.answer({"Action": "status"})["Machines"]
+            assert [machine["HasDaemon"] for machine in machines] == [False, True, False]
+
+
+def test_endless_restarts_do_not_fill_the_disk(trial: Trial, monkeypatch) -> None:
+    monkeypatch.setattr(supervisor, "_LOG_BYTES_MAX", 20)
+    machine = trial.cluster.machine("m1")
+    for start in range(100):
+        with machine.log.open("a") as log:
+            log.write(f"error {start:03}\n")
+        machine.daemon = None
+        trial.supervisor.restart_daemons()
+        assert machine.daemon
+    logs = sorted(machine.log.parent.glob("m1.log*"))
+    assert [log.read_text().split()[1::2] for log in logs] == [["099"], ["096", "097", "098"]]
