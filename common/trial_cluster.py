@@ -1,6 +1,7 @@
 """What the command, the lab and the daemon know about the trial cluster of `shoal dev`."""
 
 import os
+import shlex
 
 # Files in its directory
 API_SOCKET = "shoal.sock"  # a link to the socket of a machine that runs
@@ -28,6 +29,31 @@ def directory() -> str:
 def own_directory() -> str:
     """Return the directory of the trial cluster to which this daemon belongs, or ""."""
     return os.environ.get(DAEMON_VARIABLE, "")
+
+
+def machine_directory(name: str) -> str:
+    """Return the directory of a machine in this daemon's trial cluster, as the user sees it."""
+    return f"{own_directory()}/{CLUSTER}/{name}"
+
+
+def machine_socket(name: str) -> str:
+    return f"{machine_directory(name)}/run/{API_SOCKET}"
+
+
+def log_command(name: str) -> tuple[str, ...]:
+    """Return the command that shows the log of a daemon in this daemon's cluster, trial or not."""
+    if own_directory():
+        return "tail", "-n", "50", f"{machine_directory(name)}/daemon.log"
+    return "journalctl", "-u", "shoald"
+
+
+def own_log_command() -> str:
+    return shlex.join(log_command(os.uname().nodename))
+
+
+def settings_file() -> str:
+    """Return words for the file in which the user changes this daemon's settings."""
+    return "the file for `shoal dev up --config FILE`" if own_directory() else "shoald.toml"
 
 
 def exists() -> bool:

@@ -48,7 +48,6 @@ _BYTES = "surrogateescape"  # keeps arguments that are not valid in the locale's
 _READING = ("GET", "HEAD")  # HTTP methods that change nothing
 # Seconds to wait for a response, or for its next part. Streams such as logs have no time limit.
 TIMEOUT_S = 60.0
-_SEE_LOG = "see its log on that machine: journalctl -u shoald"
 _UNKNOWN = "it is not known whether the request took effect, so check before you repeat it"
 _FIRST_STEPS = """\
   To try Shoal on this computer: shoal dev up
@@ -363,15 +362,21 @@ class Client:
         if isinstance(error, ConnectionLost) and unknown:
             return f"the connection to {self.host} was lost ({error}){unknown}"
         if isinstance(error, TimeoutError):
-            return f"the daemon at {self.host} did not answer in time{unknown}; {_SEE_LOG}"
+            return f"the daemon at {self.host} did not answer in time{unknown}; {self._see_log()}"
         refusal = connection.close_reason()
         if untrusted := getattr(error, "verify_message", ""):
             refusal = f"its certificate is not trusted: {untrusted}"
         if refusal:
             return f"cannot talk to the daemon at {self.host}: {refusal}"
         if unknown:
-            return f"the daemon at {self.host} closed the connection{unknown}; {_SEE_LOG}"
+            return f"the daemon at {self.host} closed the connection{unknown}; {self._see_log()}"
         return self._unreachable(error)
+
+    def _see_log(self) -> str:
+        if self._rest.startswith(f"{trial_cluster.directory()}/"):
+            machine = os.path.dirname(os.path.dirname(os.path.realpath(self._rest)))
+            return f"see its log: {machine}/daemon.log"
+        return "see its log on that machine: journalctl -u shoald"
 
     def _why_not_shoal(self) -> str:
         """Return the error for a daemon that is not Shoal, or "" for Shoal."""

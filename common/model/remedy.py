@@ -83,6 +83,9 @@ def split_alternatives(words: Words) -> tuple[Remedy, ...]:
     return tuple(Remedy(tuple(parts)) for separates, parts in groups if not separates)
 
 
-def upgrade_remedy() -> Remedy:
+def upgrade_remedy(*, is_trial: bool = False) -> Remedy:
     """Return the one advice for nodes with different releases, for leaders and for the command."""
-    return "use the command of the newest release, and run: " + command("node", "upgrade")
+    upgrade = command("node", "upgrade")
+    if is_trial:  # its daemons run the code of the command that has started it
+        upgrade = command("dev", "stop") + "; " + command("dev", "start")
+    return "use the command of the newest release, and run: " + upgrade

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from common import trial_cluster
 from common.model.alert import NotifiedError
 from common.model.remedy import Remedy, split_alternatives
 from common.protocol.problem import Problem
@@ -18,12 +19,6 @@ QUIET_S = 180.0  # an error that returns within this time has not ended
 TOLD_MAX = 200  # so many are stored, in one entry of the Raft log; a new leader repeats the others
 LINES_MAX, LINE_MAX = 8, 200  # Discord refuses more than 2,000 characters
 _SINGLE_ENDS_MAX = 3
-_BLIND = Problem(
-    severity="error",
-    kind="cluster",
-    name="alerts",
-    text="the leader cannot look for errors; see its log: journalctl -u shoald",
-)
 
 
 class Notification(msgspec.Struct, frozen=True):
@@ -95,7 +90,9 @@ class ErrorTracker:
         """Note that the diagnosis has failed. That is an error, and no other one ends meanwhile."""
         for seen in self._seen.values():
             seen.last += now - self._now
-        self.record_problems([_BLIND], now)
+        text = f"the leader cannot look for errors; see its log: {trial_cluster.own_log_command()}"
+        blind = Problem(severity="error", kind="cluster", name="alerts", text=text)
+        self.record_problems([blind], now)
 
     def _has_lasted(self, key: NotifiedError) -> bool:
         return key in self._seen and self._seen[key].total_s >= ALERT_AFTER_S

@@ -16,6 +16,7 @@ from common.model.task import Task
 from common.protocol.overlay_probes import PathReport
 from common.protocol.problem import Problem
 from common.release_versions import is_compatible, parse_release
+from manager.diagnosis import machine_advice
 from manager.diagnosis.address_advice import RESTART, SETTINGS, AddressFault, find_address_fault
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.queries.nodes import hostname_or_id
@@ -181,8 +182,18 @@ def _closed_tunnels(
             (id for ends in pairs.values() for id in ends),
             f"routes and encrypted networks fail between some nodes: {port}/udp is blocked",
             [f"no encrypted packet passes between {pair}" for pair in sorted(pairs)],
-            _open_port(port),
+            _trial_remedy() or _open_port(port),
         )
+
+
+def _trial_remedy() -> Words:
+    """Return the advice for lost packets in the trial cluster, or "" in another cluster."""
+    if not machine_advice.is_trial():
+        return ""
+    return (
+        "the trial cluster has no firewall; see whether this computer is overloaded. If it is "
+        "not, run: " + machine_advice.restart_trial()
+    )
 
 
 def _open_port(port: int) -> Words:
@@ -236,15 +247,15 @@ def _avoided(pairs: Sequence[_NodePair]) -> list[str]:
 
 
 def _blocked_port(pairs: Sequence[_NodePair], port: int) -> Problem:
+    offload = shell_command("ethtool", "-K", "INTERFACE", "tx-checksum-ip-generic", "off")
+    remedy = _open_port(port) + ". On VMware with a vmxnet3 interface, also run: " + offload
     return _problem(
         "error",
         NETWORK,
         _ends(pairs),
         f"overlay networks and published ports fail between some nodes: {port}/udp is blocked",
         [f"no packet passes {pair}" for pair in pairs] + _avoided(pairs),
-        _open_port(port)
-        + ". On VMware with a vmxnet3 interface, also run: "
-        + shell_command("ethtool", "-K", "INTERFACE", "tx-checksum-ip-generic", "off"),
+        _trial_remedy() or remedy,
     )
 
 
@@ -255,6 +266,12 @@ def _refused(pairs: Sequence[_NodePair], port: int) -> Problem:
         + ", ".join(f"{name} drops packets from {source}" for name, source in pair.refusals)
         for pair in pairs
     ]
+    remedy = (
+        f"if {source} is your router, switch its masquerading off for {port}/udp, or add "
+        f'data_path_sources = ["{source}"] to {SETTINGS} on {name} and run there: '
+        + RESTART
+        + f". Otherwise, open {port}/udp between the nodes"
+    )
     return _problem(
         "error",
         NETWORK,
@@ -262,10 +279,7 @@ def _refused(pairs: Sequence[_NodePair], port: int) -> Problem:
         f"overlay traffic ({port}/udp) is lost between some nodes, and arrives from addresses that "
         "no node has",
         reasons + _avoided(pairs),
-        f"if {source} is your router, switch its masquerading off for {port}/udp, or add "
-        f'data_path_sources = ["{source}"] to {SETTINGS} on {name} and run there: '
-        + RESTART
-        + f". Otherwise, open {port}/udp between the nodes",
+        _trial_remedy() or remedy,
     )
 
 
@@ -273,13 +287,17 @@ def _mtu_too_small(pairs: Sequence[_NodePair], port: int) -> Problem:
     worst = min(pairs, key=lambda pair: pair.path.largest)
     size = worst.path.largest
     where = hostname_or_id(worst.near) if size >= SHARED_MTU_MIN else "every node"
+    if machine_advice.is_trial():
+        remedy = machine_advice.change_setting(where, f"mtu = {size}")
+    else:
+        remedy = f"add mtu = {size} to {SETTINGS} on {where} and run there: " + RESTART
     return _problem(
         "error",
         NETWORK,
         _ends(pairs),
         f"large packets to {port}/udp are lost between some nodes, so large answers hang",
         [f"{pair.path.largest} bytes pass {pair}, but not the full size" for pair in pairs],
-        f"add mtu = {size} to {SETTINGS} on {where} and run there: " + RESTART,
+        remedy,
     )
 
 
@@ -291,14 +309,17 @@ def _lossy(nodes: Sequence[Node]) -> Iterator[Problem]:
         for id in (node.checks.lossy if node.checks else ())
         if id in places
     }:
+        remedy = (
+            "see whether their links are saturated, or tell your provider. To find the place, run "
+            "there: " + shell_command("mtr", "--report", "ADDRESS")
+        )
         yield _problem(
             "warning",
             NETWORK,
             (id for ends in pairs.values() for id in ends),
             "there is packet loss between some nodes, so requests may be slow",
             [f"some packets are lost between {pair}" for pair in sorted(pairs)],
-            "see whether their links are saturated, or tell your provider. To find the place, run "
-            "there: " + shell_command("mtr", "--report", "ADDRESS"),
+            _trial_remedy() or remedy,
         )
 
 
@@ -313,9 +334,7 @@ def _conntrack(nodes: Sequence[Node]) -> Iterator[Problem]:
             "the conntrack table of some nodes is full or nearly so; the kernel then drops new "
             "connections",
             [f"{hostname_or_id(node)} has room for {size} connections" for node, size in full],
-            "run there: "
-            + shell_command("sysctl", "-w", setting)
-            + "; to keep it, add it to a file in /etc/sysctl.d",
+            machine_advice.set_sysctl(setting) + "; to keep it, add it to a file in /etc/sysctl.d",
         )
 
 
@@ -355,7 +374,7 @@ def _releases(nodes: Sequence[Node]) -> Iterator[Problem]:
             older,
             f"some nodes have an older release than {newest}, and lack its features",
             list(older.values()),
-            upgrade_remedy(),
+            upgrade_remedy(is_trial=machine_advice.is_trial()),
         )
 
 

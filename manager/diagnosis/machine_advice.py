@@ -18,14 +18,11 @@ def on_machine(name: str, advised: Remedy) -> Remedy:
         return advised
     [part] = advised.parts
     program, *words = part.command
-    socket = f"{_directory(name)}/run/{trial_cluster.API_SOCKET}"
-    return shell_command(program, "-H", f"unix://{socket}", *words)
+    return shell_command(program, "-H", f"unix://{trial_cluster.machine_socket(name)}", *words)
 
 
 def show_log(name: str) -> Remedy:
-    if is_trial():
-        return shell_command("tail", "-n", 50, f"{_directory(name)}/daemon.log")
-    return shell_command("journalctl", "-u", "shoald")
+    return shell_command(*trial_cluster.log_command(name))
 
 
 def check_machine(name: str) -> Remedy:
@@ -52,19 +49,30 @@ def start_or_examine(name: str) -> Remedy:
     return f"start {name}; if it runs, see there: " + status + "; " + show_log(name)
 
 
+def restart_trial() -> Remedy:
+    return command("dev", "stop") + "; " + command("dev", "start")
+
+
 def load_module(name: str, module: str) -> Remedy:
     if is_trial():
-        load = shell_command("sudo", "modprobe", module)
-        return "run: " + load + "; " + command("dev", "stop") + "; " + command("dev", "start")
+        return "run: " + shell_command("sudo", "modprobe", module) + "; " + restart_trial()
     restart = shell_command("systemctl", "restart", "shoald")
     return f"on {name}, run: " + shell_command("modprobe", module) + "; " + restart
+
+
+def set_sysctl(setting: str) -> Remedy:
+    """The machines of the trial cluster share the computer's kernel, which only root can change."""
+    if is_trial():
+        return "run: " + shell_command("sudo", "sysctl", "-w", setting)
+    return "run there: " + shell_command("sysctl", "-w", setting)
 
 
 def change_setting(name: str, setting: str) -> Remedy:
     """Return how to give a daemon `setting`, which it can reload."""
     if is_trial():
         again = command("dev", "stop") + "; " + command("dev", "up", "--config", "shoald.toml")
-        return f"set {setting} in a file shoald.toml, and run: " + again
+        # `--config` replaces all settings.
+        return f"put {setting} and your earlier settings in a file shoald.toml, and run: " + again
     reload = shell_command("systemctl", "reload", "shoald")
     return f"on {name}, set {setting} in shoald.toml, and run: " + reload
 
@@ -73,7 +81,3 @@ def add_third_manager() -> Remedy:
     if is_trial():
         return command("dev", "up", "--machines", 3)
     return command("node", "add", "--manager", "HOST")
-
-
-def _directory(name: str) -> str:
-    return f"{trial_cluster.own_directory()}/{trial_cluster.CLUSTER}/{name}"

@@ -24,7 +24,7 @@ from common.protocol.api_socket import DOCKER_SOCKETS
 from common.volumes import service_kind
 from common.volumes.database_table import DATABASE_PORTS
 from manager.deployments.service_order import is_one_time_job
-from manager.diagnosis import machine_advice
+from manager.diagnosis import machine_advice, volume_rights
 from manager.queries import visibility
 from manager.queries.nodes import hostname_or_id
 from manager.queries.stacks import stack_objects
@@ -34,7 +34,7 @@ from manager.scheduler.task_resources import required_resources
 from manager.specs import defaults, extensions, local_volumes
 from manager.specs.host_paths import required_host_paths
 from manager.store.view import View
-from manager.volume_rules import records, volume_rights
+from manager.volume_rules import records
 
 _REMEDIES = {
     FilterKind.CONSTRAINTS: (

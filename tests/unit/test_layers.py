@@ -149,7 +149,6 @@ PLATFORM = [
     "manager.volume_rules.data_risks",
     "manager.volume_rules.remedies",
     "manager.volume_rules.spare_volumes",
-    "manager.volume_rules.volume_rights",
 ]
 # This list may only shrink. The platform writes what it has decided into the spec or the task, and
 # the core reads it there.

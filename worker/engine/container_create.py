@@ -9,12 +9,14 @@ from typing import NamedTuple
 
 import msgspec
 
+from common import trial_cluster
 from common.asyncio_tasks import read_in_thread, run_in_own_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.errors import Invalid, NotFound, NotSupported, ShoalError
 from common.host.user_namespace import without_root
 from common.ids import IdGenerator
 from common.model.container import ContainerConfig, ContainerCreate, HostConfig, LogConfig
+from common.protocol.api_socket import NODE_SOCKET
 from common.reason_codes import Reason
 from common.volumes import anonymous_volumes
 from worker.engine.config import (
@@ -386,10 +388,14 @@ def _check_source(point: MountPoint, make: bool) -> None:
 def _path_hint(source: str) -> str:
     """Return a hint with Shoal's own path if `source` is a path of Docker; otherwise ""."""
     if source in ("/var/run/docker.sock", "/run/docker.sock"):
+        path = NODE_SOCKET
+        other_way = f", or add unix://{source} to `hosts` in shoald.toml"
+        if trial_cluster.own_directory():  # it sets `hosts` itself
+            path = trial_cluster.machine_socket(socket.gethostname())
+            other_way = ""
         return (
-            "; Shoal's API listens on /run/shoal/shoal.sock: mount that one, or add "
-            f"unix://{source} to `hosts` in shoald.toml. For a service, use the label shoal.api "
-            "instead of the mount"
+            f"; Shoal's API listens on {path}: mount that one{other_way}. For a service, use the "
+            "label shoal.api instead of the mount"
         )
     if source.startswith("/var/lib/docker"):
         return "; Shoal keeps its data, including volumes, in /var/lib/shoal"

@@ -20,6 +20,7 @@ from cli.output.command_helpers import OutputFormat, pass_client
 from cli.output.sanitize_terminal import print_unfiltered
 from cli.output.views.backup_lists import try_fetch_overview
 from cli.output.word_wrap import wrap_parts, wrap_text
+from common import trial_cluster
 from common.reason_codes import Reason
 
 if TYPE_CHECKING:
@@ -52,7 +53,8 @@ def why(client: Client, output: str, check: bool, name: str | None) -> None:
     """
     subject = _diagnose(client, name) if name else None
     problems = subject["Problems"] if subject else client.get("/shoal/problems")
-    problems = with_advice_from_logs(client, [_with_upgrade_advice(one) for one in problems])
+    problems = [_with_upgrade_advice(client, problem) for problem in problems]
+    problems = with_advice_from_logs(client, problems)
     if output != "table":
         for problem in problems:
             fmt.show_object(problem, output)
@@ -78,7 +80,7 @@ def _recent_incidents(client: Client) -> list[dict[str, Any]]:
         return []  # a leader before release 0.5.0 records none
 
 
-def _with_upgrade_advice(problem: Problem) -> Problem:
+def _with_upgrade_advice(client: Client, problem: Problem) -> Problem:
     """Replace the advice of an old leader, which does not know that releases cannot be skipped."""
     if (problem["Kind"], problem["Name"]) != ("cluster", "releases"):
         return problem
@@ -86,7 +88,7 @@ def _with_upgrade_advice(problem: Problem) -> Problem:
     from common.model.base import to_builtins
     from common.model.remedy import upgrade_remedy
 
-    remedy = upgrade_remedy()
+    remedy = upgrade_remedy(is_trial=client.host == trial_cluster.host())
     parts: list[RemedyPart] = to_builtins(remedy)["Parts"]
     return {**problem, "Remedy": str(remedy), "RemedyParts": parts}
 

@@ -15,6 +15,7 @@ from typing import TypeVar
 
 import msgspec
 
+from common import trial_cluster
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.crypto import der, tls
@@ -154,7 +155,8 @@ class SecurityConfig:
         if now >= start + (end - start) * OVERDUE:
             found.append(
                 "this node's certificate was not renewed, and is valid only until "
-                f"{end:%Y-%m-%d %H:%M} UTC; its log says why: journalctl -u shoald | grep renew"
+                f"{end:%Y-%m-%d %H:%M} UTC; its log says why: "
+                f"{trial_cluster.own_log_command()} | grep renew"
             )
         if root_end - now < ROOT_NOTICE:
             found.append(

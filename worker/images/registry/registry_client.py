@@ -16,6 +16,7 @@ import msgspec
 from aiohttp.abc import AbstractResolver, ResolveResult
 from yarl import URL
 
+from common import trial_cluster
 from common.asyncio_tasks import read_in_thread
 from common.config import HttpProxyConfig
 from common.crypto.tls import internet_client_context
@@ -556,5 +557,6 @@ def _reason(error: BaseException) -> str:
         refused = error.certificate_error
         return f"its certificate is not trusted: {getattr(refused, 'verify_message', refused)}"
     if _lacks_tls(error):
-        return "it does not use TLS; to allow that, add it to insecure_registries in shoald.toml"
+        file = trial_cluster.settings_file()
+        return f"it does not use TLS; to allow that, add it to insecure_registries in {file}"
     return describe_error(error)

@@ -1,13 +1,18 @@
 """When commands go to the trial cluster, and what they say about it."""
 
 import os
+import socket
 import sys
+import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
 
 from cli.client import hosts, trial_control
+from cli.client.client import Client
+from cli.commands.monitoring.why import _with_upgrade_advice
 from cli.main import shoal
 from cli.waiting.trial_addresses import route_url, show_ports
 from common import trial_cluster
@@ -123,3 +128,63 @@ def test_a_stop_says_when_the_socket_has_moved(monkeypatch, linked: str) -> None
     monkeypatch.setattr(trial_control, "ask", lambda *_, **__: state)
     said = CliRunner().invoke(shoal, ["dev", "stop", "m1" if linked == "m2" else "m2"]).output
     assert ("The socket now leads to" in said) == (linked == "m2")
+
+
+def test_a_silent_daemon_has_its_log_in_its_machines_directory() -> None:
+    directory = Path(trial_cluster.directory())
+    directory.mkdir(parents=True)
+    (directory / trial_cluster.API_SOCKET).symlink_to("cluster/m2/run/shoal.sock")
+    said = Client(trial_cluster.host())._no_answer(Mock(), TimeoutError(), "GET")
+    assert said.endswith(f"see its log: {directory}/cluster/m2/daemon.log")
+    assert "journalctl" in Client(hosts.DEFAULT_HOST)._no_answer(Mock(), TimeoutError(), "GET")
+
+
+def test_a_restart_ends_a_mix_of_releases() -> None:
+    client = Client(trial_cluster.host())
+    problem = _with_upgrade_advice(client, {"Kind": "cluster", "Name": "releases"})
+    assert problem["Remedy"].endswith("shoal dev stop; shoal dev start")
+
+
+def test_the_status_names_the_log_of_a_daemon_that_restarts(monkeypatch) -> None:
+    os.makedirs(trial_cluster.directory())
+    state = {"Machines": [{"Name": "m1", "IsRunning": True, "HasDaemon": False}], "Ports": []}
+    monkeypatch.setattr(trial_control, "ask", lambda _: state)
+    said = CliRunner().invoke(shoal, "dev status").output
+    assert f"see {trial_cluster.directory()}/cluster/m1/daemon.log" in said
+
+
+@pytest.fixture
+def control_socket():
+    os.makedirs(trial_cluster.directory())
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(f"{trial_cluster.directory()}/{trial_cluster.CONTROL_SOCKET}")
+        yield listener
+
+
+@pytest.mark.parametrize("queue", [0, 5])
+def test_a_stop_ends_a_frozen_supervisor(control_socket, monkeypatch, queue: int) -> None:
+    control_socket.listen(queue)
+    monkeypatch.setattr(trial_control, "_SILENCE_S", 0.01)
+    monkeypatch.setattr("cli.commands.host.dev._run_lab", run_lab := Mock())
+    result = CliRunner().invoke(shoal, "dev stop")
+    assert result.exit_code == 0
+    assert "without a shutdown: the trial cluster does not answer" in result.stderr
+    run_lab.assert_called_once_with("kill")
+
+
+def test_a_slow_stop_goes_on_while_the_supervisor_is_alive(control_socket, monkeypatch) -> None:
+    def supervise() -> None:
+        with control_socket.accept()[0] as stop:
+            stop.recv(1024)
+            for _ in range(3):
+                with control_socket.accept()[0] as check:
+                    assert check.recv(1) == b""
+            stop.sendall(b'{"Machines": []}\n')
+
+    control_socket.listen()
+    is_readable = [False, False, False, True]
+    monkeypatch.setattr("select.select", Mock(side_effect=[[one] for one in is_readable]))
+    supervisor = threading.Thread(target=supervise, daemon=True)
+    supervisor.start()
+    assert trial_control.ask("stop") == {"Machines": []}
+    supervisor.join()

@@ -75,7 +75,7 @@ async def test_a_plan_fails_if_a_constraint_excludes_the_node_with_the_rights(cl
     server = SERVER | {"deploy": {"placement": {"constraints": ["node.hostname == m1"]}}}
     result = await cluster.attempt(cluster.line("plan", server=server, worker=WORKER))
     assert result.exit_code == 1
-    assert 'on m1, write service_rights = ["privileged"]' in result.stderr
+    assert 'on m1, set service_rights = ["privileged"]' in result.stderr
 
 
 @pytest.mark.long_matrix

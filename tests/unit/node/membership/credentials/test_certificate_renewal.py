@@ -113,6 +113,9 @@ async def test_an_overdue_renewal_is_reported_before_the_certificate_expires(
     assert trust.warnings == ()
     await asyncio.sleep(0.05 * life.total_seconds())
     assert "certificate was not renewed" in trust.warnings[0]
+    assert trust.warnings[0].endswith("journalctl -u shoald | grep renew")
+    monkeypatch.setenv("SHOAL_TRIAL_CLUSTER", "/dev-cluster")
+    assert trust.warnings[0].endswith("/daemon.log | grep renew")
 
 
 @pytest.mark.parametrize(("days_left", "is_reported"), [(91, False), (89, True)])

@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from common.model.node import Node
 from common.model.service import ServiceSpec
+from manager.diagnosis import machine_advice
 from manager.queries.nodes import constraints_allow, hostname_or_id
 from manager.specs.local_volumes import HOME
 from manager.store.view import View
@@ -53,7 +54,4 @@ def _missing(node: Node, rights: Collection[str]) -> str:
 
 def _remedy(node: Node, rights: Collection[str]) -> str:
     value = json.dumps(sorted({*rights, *node.description.service_rights}))
-    return (
-        f"on {hostname_or_id(node)}, write service_rights = {value} in shoald.toml, and run: "
-        "systemctl reload shoald"
-    )
+    return str(machine_advice.change_setting(hostname_or_id(node), f"service_rights = {value}"))
