@@ -18,6 +18,7 @@ _CLUSTER = re.compile(r"--cluster-enabled\W+yes")
 _REPLICA = re.compile(r"--(replicaof|slaveof)\b")
 _SENTINEL = re.compile(r"--sentinel\b|redis-sentinel")
 _MAY_ANNOUNCE = re.compile(r"announce-ip|\.conf\b")  # a file of settings may have it
+_NAME_MAY_FAIL = " (some releases before Redis 8.8, such as 7.4.9, refuse a name there)"
 
 
 def announce_warnings(
@@ -37,9 +38,10 @@ def announce_warnings(
             continue
         if classify_service(service).database is REDIS and _is_on_overlay(view, service):
             name = service.spec.name.removeprefix(f"{service.spec.labels.get(STACK)}_")
+            caveat = _NAME_MAY_FAIL if option == "cluster" else ""
             yield (
                 f"{service.spec.name}: {harm}; let each server announce the name of its service, "
-                f"here with --{option}-announce-ip {name}"
+                f"here with --{option}-announce-ip {name}{caveat}"
             )
 
 

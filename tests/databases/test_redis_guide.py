@@ -13,7 +13,8 @@ from tests.support import manual
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 
-PAGE = manual.GUIDES["redis"].read_text()
+# The stand-in has this computer's Redis, whatever its tag says.
+PAGE = re.sub(r"image: redis:\S+", "image: redis:7", manual.GUIDES["redis"].read_text())
 CLUSTER, SENTINEL = map(textwrap.dedent, re.findall(r"^    x-member.+\n(?:    .+\n)+", PAGE, re.M))
 KEYS = "abc"  # each is in the slots of another master
 

@@ -40,6 +40,16 @@ async def test_only_a_missing_option_is_named_and_only_once(file, advice):
 
     async with simulated_cluster() as cluster:
         cluster.registry.push("redis:7")
+        cluster.registry.push("redis:8.8")
         cluster.write({"compose.yaml": file})
         assert await advice_of_deployment() == advice
         assert await advice_of_deployment() == []
+
+
+async def test_the_recipes_have_the_release_that_the_advice_names():
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("redis:7")
+        cluster.write({"compose.yaml": compose(a=MEMBER)})
+        said = " ".join((await cluster.shoal("stack deploy shop")).output.split())
+    [release] = re.findall(r"releases before Redis ([\d.]+), such as 7.4.9, refuse a name", said)
+    assert re.findall(r"image: (\S+)", "".join(GUIDE)) == [f"redis:{release}"] * 2
