@@ -126,3 +126,9 @@ def test_the_pipeline_sets_the_host_variable_of_the_staging_guide() -> None:
     guide = (ROOT / "docs/guides/staging.md").read_text()
     variable = re.search(r"shoal\.route: \$\{(\w+)", guide)[1]
     assert f" {variable}=pr-" in (ROOT / "examples/deploy-from-ci/pipeline.sh").read_text()
+
+
+def test_the_pipeline_names_the_label_that_its_backup_variable_needs() -> None:
+    label = re.search(r"shoal\.backup: \$\{(\w+).*", (ROOT / "docs/guides/staging.md").read_text())
+    assert f" {label[1]}=off " in (ROOT / "examples/deploy-from-ci/pipeline.sh").read_text()
+    assert label[0] in (ROOT / "examples/deploy-from-ci/README.md").read_text()
