@@ -53,6 +53,11 @@ def term(cluster: SimulatedCluster) -> int:
     return max(machine.manager.raft.status.term for machine in cluster.machines if machine.manager)
 
 
+def added_ticks(cluster: SimulatedCluster) -> set[int]:
+    """Return by how much the managers' time-outs exceed those of a cluster that never stalled."""
+    return {machine.manager.raft._raft._patience.ticks for machine in cluster.machines}
+
+
 async def replace_dead_leader(cluster: SimulatedCluster, deadline_s: float) -> None:
     await cluster.until(cluster.find_leader)
     dead = cluster.leader
@@ -96,9 +101,13 @@ async def test_elections_are_quick_after_restarts_and_after_five_calm_minutes(
         for _ in range(3):
             await cluster.manager.raft.transfer_leadership()
             await asyncio.sleep(1)
+            assert added_ticks(cluster) == {0}
             await replace_dead_leader(cluster, USUAL_ELECTION_S)
+            assert added_ticks(cluster) == {0}
         stalls.is_on = True
         await cluster.shoal("service create --name web web:1")
         stalls.is_on = False
+        assert max(added_ticks(cluster)) > 0
         await asyncio.sleep(300)
+        assert added_ticks(cluster) == {0}
         await replace_dead_leader(cluster, USUAL_ELECTION_S)
