@@ -26,3 +26,11 @@ def test_old_objects_are_freed():
     for number in range(1000):
         length({number})
     assert reference() is None
+
+
+def test_the_results_for_a_stack_of_500_services_are_kept():
+    calls, specs = [], [[number] for number in range(500)]
+    remember = cache_by_identity(calls.append)
+    for spec in specs * 2:
+        remember(spec)
+    assert len(calls) == len(specs)
