@@ -373,6 +373,7 @@ class _Stack:
         name = self._network_name(key, section)
         if _is_external(section):
             _leave_out(section)
+            _note_ignored_encryption(section, name)
             section.report_unknown_keys()
             return None
         if section.get_string("driver") not in ("", "overlay", "bridge"):
@@ -580,6 +581,13 @@ def _leave_out(section: Section) -> None:
     """Add a note for each key that has no effect because the object is external."""
     for name in _without_effect(section):
         section.add_verbose_note(name, "is left out: it has no effect on an external object")
+
+
+def _note_ignored_encryption(network: Section, name: str) -> None:
+    options = network.get_raw("driver_opts")
+    if isinstance(options, dict) and "encrypted" in options:
+        note = f"encrypted has no effect on an external network; see: shoal network inspect {name}"
+        network.add_note("driver_opts", note, is_urgent=True)
 
 
 def _volume(section: Section, name: str, stack: str) -> Spec:

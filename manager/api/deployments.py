@@ -88,7 +88,7 @@ from manager.deployments.describe import DeploymentInfo, describe_deployment
 from manager.deployments.losses import Proposal
 from manager.deployments.overtaking import overtaken_reason
 from manager.deployments.release_watcher import settle_blame
-from manager.queries import pull_credentials
+from manager.queries import plain_paths, pull_credentials
 from manager.queries.stacks import stack_objects
 from manager.routes import protection_warnings, proxy_service
 from manager.store.change import PROVISIONAL
@@ -394,6 +394,7 @@ class Deployments:
             found = dict.fromkeys(text for service in services for text in warn(view, service))
             texts = [*found, *replica_counts.warnings(contents.unpack(deployment))]
             texts += protection_warnings.warnings(before, view, services)
+            texts += plain_paths.warnings(view, services)
             texts += volume_renewal.warnings(before, request, services, deployment.rollback_to)
             if not deployment.rollback_to:
                 texts += data_losses.warnings(before, spec)

@@ -46,7 +46,7 @@ from manager.orchestrator import update, way_back
 from manager.orchestrator.cron_jobs import start_next_run
 from manager.orchestrator.job_time_limit import was_aborted
 from manager.orchestrator.service_conflicts import check_no_conflicts
-from manager.queries import pull_credentials, visibility
+from manager.queries import plain_paths, pull_credentials, visibility
 from manager.queries.lookup import check_version, resolve
 from manager.routes import protection_warnings, validation
 from manager.specs import defaults, extensions, revisions
@@ -102,11 +102,12 @@ class Services:
         service = view.get(Service, id)
         return service_warnings.collect_warnings(view, service) if service is not None else ()
 
-    def route_warnings(self, before: View, ids: Sequence[str]) -> Sequence[str]:
-        """Return what the routes of these services have lost in protection since `before`."""
+    def exposure_warnings(self, before: View, ids: Sequence[str]) -> Sequence[str]:
+        """Return what these services' routes have lost since `before`, and their plain paths."""
         view = self._store.view()
-        services = filter(None, (view.get(Service, id) for id in ids))
-        return protection_warnings.warnings(before, view, services)
+        services = list(filter(None, (view.get(Service, id) for id in ids)))
+        lost = protection_warnings.warnings(before, view, services)
+        return [*lost, *plain_paths.warnings(view, services)]
 
     async def compute_warnings(self, service: Service, before: View) -> Sequence[str]:
         """Return the warnings of a change. With many volumes, calculate them in a thread."""
@@ -118,7 +119,7 @@ class Services:
             volumes * _STEPS_A_VOLUME,
             lambda: [
                 *self.warnings(service.id),
-                *self.route_warnings(before, [service.id]),
+                *self.exposure_warnings(before, [service.id]),
                 *volume_renewal.warnings(before, None, [service]),
             ],
         )

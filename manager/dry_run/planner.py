@@ -25,7 +25,7 @@ from manager.control.chunked_iteration import by_age
 from manager.dry_run.simulation import Simulation
 from manager.orchestrator import dependencies, tight_updates
 from manager.orchestrator.reconcile_state import SlotKey, should_run, slot_key
-from manager.queries import group_majority
+from manager.queries import group_majority, plain_paths
 from manager.routes import protection_warnings
 from manager.scheduler.resource_reports import ResourceReports
 from manager.specs import defaults
@@ -134,6 +134,7 @@ class Planner:
         services = list(filter(None, (wanted.get(Service, id) for id in changed)))
         warnings = list(dict.fromkeys(text for one in services for text in warn(wanted, one)))
         warnings += protection_warnings.warnings(shown(before), wanted, services)
+        warnings += plain_paths.warnings(wanted, services)
         simulation.speed_up_updates(changed)
         # A drain stops a service's last running replica only after its other replicas have
         # started. No real node starts them here, so the plan would leave the service out.

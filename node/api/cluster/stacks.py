@@ -122,7 +122,7 @@ class StackRoutes:
             for id in ids:
                 await asyncio.sleep(0)  # a stack can have thousands of services
                 warnings += api.services.warnings(id)
-            warnings += api.services.route_warnings(before, ids)
+            warnings += api.services.exposure_warnings(before, ids)
             warnings = await self._with_data_warnings(warnings, prepared, is_deployment=False)
             return json_response({"Parts": done, "Warnings": warnings or None})
         return json_response(
