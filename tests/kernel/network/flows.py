@@ -1,12 +1,15 @@
 """Creates services and endpoints, and keeps connections to their tasks open."""
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 from common.protocol.endpoint_table import OverlayEndpoint, OverlayNetwork, PublishedPort
-from tests.kernel.network.rig import DEADLINE_S, NETWORK, Lab, Service, enter, mac_of
+from tests.kernel.network.rig import DEADLINE_S, NETWORK, Lab, Node, Service, enter, mac_of
 
 PORT = (PublishedPort(protocol="tcp", published=8080, target=80),)
+CLIENT_PORT = "40000"
 
 
 async def service(lab: Lab, per_node: int = 1) -> Service:
@@ -42,6 +45,21 @@ async def flow_to(netns: str, address: str, kind: str, name: str) -> asyncio.sub
         )
         if await say(process) == name:
             return process
+        process.kill()
+        await process.communicate()
+
+
+@asynccontextmanager
+async def client_of(lab: Lab, node: Node) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Run a UDP client of the published port 80 that keeps its source port."""
+    process = await asyncio.create_subprocess_exec(
+        *enter(f"{lab.prefix}-client", "stay", node.address, "80", CLIENT_PORT),
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+    )
+    try:
+        yield process
+    finally:
         process.kill()
         await process.communicate()
 

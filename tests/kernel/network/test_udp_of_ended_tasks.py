@@ -4,18 +4,15 @@ A server that sends to its client begins such a connection if conntrack has none
 from the published port, so the client's packets count as its replies, and keep it alive.
 """
 
-import asyncio
 import socket
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 import pytest
 from msgspec.structs import replace
 
 from common.protocol.endpoint_table import PublishedPort
 from tests.kernel.network.conftest import MakeLab
-from tests.kernel.network.flows import say
-from tests.kernel.network.rig import NETWORK, Lab, Node, Service, enter, run, spec
+from tests.kernel.network.flows import CLIENT_PORT, client_of, say
+from tests.kernel.network.rig import NETWORK, Lab, Node, Service, run, spec
 from tests.support.stale_flows import flush_stale_flows
 from worker.network.conntrack_cleanup import ConntrackSweep
 from worker.network.model import HostPort, Sandbox
@@ -24,21 +21,7 @@ from worker.network.netlink import conntrack
 pytestmark = pytest.mark.root
 
 PORT = PublishedPort(protocol="udp", published=80, target=80)
-CLIENT, CLIENT_PORT = "10.77.0.100", "40000"
-
-
-@asynccontextmanager
-async def client_of(lab: Lab, node: Node) -> AsyncIterator[asyncio.subprocess.Process]:
-    process = await asyncio.create_subprocess_exec(
-        *enter(f"{lab.prefix}-client", "stay", node.address, "80", CLIENT_PORT),
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-    )
-    try:
-        yield process
-    finally:
-        process.kill()
-        await process.communicate()
+CLIENT = "10.77.0.100"
 
 
 async def push(netns: str, to: str = CLIENT) -> None:

@@ -1,15 +1,17 @@
-"""Tests published ports with a client whose address is in the subnet of the task's overlay."""
+"""Tests that the answers of a published port find the way back to the client."""
 
 from msgspec.structs import replace
 
-from common.protocol.endpoint_table import Peer, PublishedPort, Subnet
+from common.protocol.endpoint_table import NetworkChange, Peer, PublishedPort, Subnet
 from tests.kernel.network.conftest import MakeLab
+from tests.kernel.network.flows import client_of, say
 from tests.kernel.network.rig import NETWORK, Service, run, seen_from, sh, six
 
 CLIENT = "10.0.1.11"  # another task has this address, too
 
 
 async def test_answers_leave_by_the_link_that_the_request_came_by(make_lab: MakeLab) -> None:
+    """The client's address is in the subnet of the task's overlay."""
     lab = await make_lab(2)
     await lab.join()
     ports = [PublishedPort(protocol=kind, published=8080, target=80) for kind in ("tcp", "udp")]
@@ -45,3 +47,21 @@ async def test_answers_leave_by_the_link_that_the_request_came_by(make_lab: Make
     await lab.put(Peer(node_id="n1", index=1, address=first.address, ipv6=("fd77::1",)))
     assert await seen_from(client, "fd77::1", 8080) == {six(CLIENT)}
     assert (await run(client, "ask-udp", "fd77::1", "8080", "1"))[0][0] == "web.10"
+
+
+async def test_a_udp_client_of_a_node_that_has_joined_again_gets_answers(make_lab: MakeLab) -> None:
+    """The entry node forwards a packet before the task's node has heard of its new index."""
+    lab = await make_lab(2)
+    await lab.join()
+    game = Service(
+        lab, "game", "10.0.1.2", [PublishedPort(protocol="udp", published=80, target=80)]
+    )
+    await lab.put(NETWORK, game.entry)
+    entry, host = lab.nodes
+    await game.add(host, "10.0.1.10")
+    present = Peer(node_id="n1", index=1, address=entry.address)
+    await host.networks.apply(NetworkChange(puts=(replace(present, index=7),)))
+    async with client_of(lab, entry) as client:
+        assert await say(client) == "!TimeoutError"
+        await lab.put(present)
+        assert await say(client) == "game.10"

@@ -188,6 +188,16 @@ def _steer(names: TableAndLinkNames) -> list[Message]:
             expr.lookup_map("nodes", 0, 0),
             expr.set_ct_mark(0),
         ),
+        # A node that has joined again can be faster than the news of its index. Its connection
+        # would have no way back for as long as the client sends. The client's next packet has one.
+        nft.add_rule(
+            table,
+            "first",
+            *expr.match_iifname(names.mesh),
+            expr.load_ct(expr.CT_MARK, 0),
+            expr.compare(0, bytes(4)),
+            expr.verdict(nft.DROP),
+        ),
         nft.add_rule(
             table,
             "steer",
