@@ -55,7 +55,8 @@ def note_remaining_volumes(
         if each["State"] != "mounted" and not _is_leftover(each) and each["Name"] not in moved
     ]
     if names:
-        text = f"draining moves no files. These volumes stay on {node}: {fmt.truncated_list(names)}"
+        which = "other volumes" if moved else "draining moves no files. These volumes"
+        text = f"{which} stay on {node}: {fmt.truncated_list(names)}"
         remedy = ". To move one: shoal volume move VOLUME NODE" if with_remedy else ""
         click.echo(f"Note: {fmt.replace_control_chars(text)}{remedy}", err=True)
 

@@ -206,6 +206,15 @@ async def test_a_move_does_not_fail_for_a_page_that_needs_the_next_move():
         assert places(cluster, services) == {"m1"}
 
 
+async def test_the_note_after_moves_names_the_volumes_that_no_service_uses():
+    async with simulated_cluster(workers=1) as cluster:
+        await deploy_on_w1(cluster, SHOP)
+        await cluster.shoal("volume create spare", on="w1")
+        await cluster.settle()
+        said = await output_of(cluster, "node drain --move-volumes w1")
+        assert "Note: other volumes stay on w1: spare" in said
+
+
 @pytest.mark.parametrize("stopped", ["", "api front queue"])
 async def test_the_volumes_of_stopped_services_move_and_nothing_starts(stopped):
     services = SHOP | {"queue": {"image": "queue", "volumes": []}}
@@ -217,7 +226,7 @@ async def test_the_volumes_of_stopped_services_move_and_nothing_starts(stopped):
         before = len(cluster.started)
         said = await output_of(cluster, "node drain --move-volumes w1")
         assert re.findall("starting service (.*) on", said) == ["a_db"] * bool(stopped)
-        assert "draining moves no files" not in said
+        assert "volumes stay on" not in said
         await cluster.settle()
         assert [one.service for one in cluster.started[before:]] == ["a_db"] * bool(stopped)
         await cluster.shoal("stack start a")
