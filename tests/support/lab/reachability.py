@@ -320,7 +320,9 @@ class Walk:
         overlay = _overlay_of(address.ip)
         mac = address.mac if overlay else self._nodes[target.node].on("shoal0-ing").mac
         sender = address.ip.rpartition(".")[0] + ".99" if overlay else self._outside[1].ip
-        inner = frame(("02:00:00:00:00:01", mac), (sender, address.ip), data)
+        other = next(node for name, node in self._nodes.items() if name != target.node)
+        source_mac = "02:00:00:00:00:01" if overlay else other.on("shoal0-ing").mac
+        inner = frame((source_mac, mac), (sender, address.ip), data)
         return vxlan(_OVERLAYS[overlay][0] if overlay else 1, inner)
 
     @property
