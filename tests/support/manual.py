@@ -40,6 +40,7 @@ LEFT_OUT = {
     r"^shoal backup ": "needs a repository, and versions of earlier days",
     r"stack port-forward": "runs until Ctrl-C: test_stack_streams.py",
     r"exec -it": "needs a terminal",
+    r"--env-file test\.env": "leads to a refusal: test_pipelines.py",
     r"\.set-aside:": "needs a volume that two overlapping tasks have left",
 }
 
@@ -91,6 +92,7 @@ BEFORE = {
     "services": {
         "shoal service create --name web --depends-on": f"{_CREATE} db postgres:17;"
         " shoal service create --name migrate --mode replicated-job report:1",
+        "shoal service update --detach --update-delay": f"{_CREATE} web --replicas 2 web:1",
         "shoal service exec agent": f"{_CREATE} agent --mode global agent:1",
     },
     "backups": {
