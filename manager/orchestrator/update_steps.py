@@ -74,10 +74,19 @@ def begin(
     waiting = [
         slot
         for key, slot in task_plan.slots().items()
-        if any(not task.waits_for for task in slot.active)
+        if any(map(_is_worth_an_update, slot.active))
         if needs_update(context, slot) and updatable(key)
     ]
     return _start(context, waiting) if waiting else service
+
+
+def _is_worth_an_update(task: Task) -> bool:
+    """Whether `task` is neither held back nor lost for good.
+
+    In a restored cluster, all tasks are lost, and their successors may fail until a database runs.
+    An update would take that for a broken release.
+    """
+    return not task.waits_for and task.status.state is not TaskState.ORPHANED
 
 
 def advance(

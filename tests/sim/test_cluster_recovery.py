@@ -259,6 +259,19 @@ async def test_a_long_restore_does_not_roll_an_update_back() -> None:
         assert [process.image for process in world.cluster.running("web")] == ["web:2"] * 3
 
 
+async def test_a_crash_at_the_first_start_after_a_restore_rolls_no_update_back() -> None:
+    async with workers("m1") as world:
+        rules = "--replicas 2 --update-delay 1h --update-failure-action rollback"
+        await world.cluster.shoal(f"service create --name web {rules} web:1")
+        await world.cluster.shoal("service update --detach --image web:2 web")
+        await world.lose("n1")
+        crashes = [1]  # as if its database did not run yet
+        world.cluster.on_start = lambda process: crashes and process.exit_after(1, crashes.pop())
+        await world.recover()
+        assert not crashes
+        assert [process.image for process in world.cluster.running("web")] == ["web:2"] * 2
+
+
 async def test_a_damaged_version_names_the_way_to_another() -> None:
     async with three_databases() as world:
         await world.lose("n1", "n2")

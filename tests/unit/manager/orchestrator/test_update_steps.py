@@ -1,0 +1,57 @@
+"""Tests when an update begins, and how it ends if no task has tried its spec."""
+
+import pytest
+
+from manager.orchestrator import update, update_steps
+from manager.orchestrator.reconcile_state import TaskPlan
+from tests.unit.manager.orchestrator.decisions import (
+    context,
+    past,
+    released,
+    task,
+    tasks_of,
+    unplaced,
+)
+
+LOST = task("removed", "orphaned", image="1")
+
+
+@pytest.mark.parametrize(
+    ("slots", "replicas", "begins"),
+    [
+        pytest.param([task(image="1")], 1, True, id="an old task runs"),
+        pytest.param([task("n1", "failed", image="1")], 1, True, id="it has just crashed"),
+        pytest.param([task("lost", image="1")], 1, True, id="its node is down"),
+        pytest.param([LOST, LOST], 2, False, id="all were lost, as in a restored cluster"),
+        pytest.param([LOST, task(image="1")], 2, True, id="one was left"),
+        pytest.param([task("", "new", image="1", waits_for="db")], 1, False, id="it only waits"),
+        pytest.param([task()], 1, False, id="it has the spec"),
+        pytest.param([task(image="1")], 0, False, id="no replica is wanted"),
+    ],
+)
+def test_an_update_begins_if_it_has_a_task_to_replace(slots, replicas, begins):
+    service = released("1+", "2", replicas=replicas)
+    task_plan = TaskPlan(tasks_of(service, slots))
+    begun = update_steps.begin(context(service), task_plan, lambda _: True)
+    assert update.is_in_progress(begun) == begins
+
+
+@pytest.mark.parametrize(
+    ("settings", "slots", "lacks_node", "state"),
+    [
+        pytest.param({}, [task()], False, "completed", id="its spec has run"),
+        pytest.param({}, [unplaced()], False, "updating", id="its task has no node"),
+        pytest.param({"global_": True}, [past()], True, "updating", id="its node is away"),
+        pytest.param({"global_": True}, [past()], False, None, id="no node suits it any more"),
+        pytest.param({"replicas": 0}, [past()], False, None, id="it is scaled to 0"),
+        pytest.param({"replicas": 0}, [past()], True, None, id="also while a node is away"),
+    ],
+)
+def test_an_untried_update_goes_on_unless_the_service_is_switched_off(
+    settings, slots, lacks_node, state
+):
+    service = released("1+", "2", state="updating", **settings)
+    task_plan = TaskPlan(tasks_of(service, slots))
+    known = context(service, lacks_node=lacks_node)
+    status = update_steps.advance(known, task_plan, lambda _: True).update_status
+    assert (status and status.state) == state
