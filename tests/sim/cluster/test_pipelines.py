@@ -399,6 +399,28 @@ async def test_files_that_change_no_other_service_stop_nothing(options, result):
         assert databases(cluster) == ["prod", result]
 
 
+@pytest.mark.parametrize("kind", ["secrets", "configs"])
+@pytest.mark.parametrize(("changed", "code"), [("web", 1), ("worker", 0)])
+async def test_other_data_in_a_file_counts_for_the_services_that_use_it(kind, changed, code):
+    names = ("web", "worker")
+    file = {
+        "services": {
+            name: {"image": f"{name}:1", kind: [{"source": name, "target": "/db"}]}
+            for name in names
+        },
+        kind: {name: {"file": "prod.txt"} for name in names},
+    }
+    override = {kind: {changed: {"file": "test.txt"}}}
+    async with simulated_cluster() as cluster:
+        cluster.write({"compose.yaml": json.dumps(file), "test.yaml": json.dumps(override)})
+        cluster.write({"prod.txt": "prod", "test.txt": "test"})
+        await cluster.shoal("stack deploy shop")
+        await cluster.shoal("stack deploy -f compose.yaml -f test.yaml shop worker")
+        said = await output_of(cluster, "stack deploy shop", code=code)
+        assert ("would change web, too" in said) == bool(code)
+        assert only_process(cluster, "shop_web").read("/db") == "prod"
+
+
 @pytest.mark.parametrize("first", ["--profile prod", ""])
 async def test_a_partial_deployment_only_adds_profiles(first):
     async with simulated_cluster() as cluster:

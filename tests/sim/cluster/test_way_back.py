@@ -208,6 +208,40 @@ async def test_the_rollback_of_a_broken_release_keeps_a_rotated_secret(cluster):
     assert {process.read("/run/secrets/key") for process in cluster.running("web")} == {"new"}
 
 
+@pytest.mark.parametrize(
+    ("image", "ends", "key"),
+    [
+        ("web:unhealthy", "updating", "new"),
+        ("web:crashes", "paused", "new"),
+        ("web:2", "completed", "old"),
+    ],
+)
+async def test_a_dropped_secret_is_rotated_for_the_rollback_until_the_update_completes(
+    cluster, image, ends, key
+):
+    await cluster.shoal("secret create key -", stdin="old")
+    await cluster.shoal(f"{CREATE} --secret key web:1")
+    await cluster.shoal(f"{UPDATE} --secret-rm key --image {image} web")
+    await cluster.until(lambda: state(cluster) == ends, 60)
+    await cluster.shoal("secret update --detach key -", stdin="new")
+    await cluster.shoal("service rollback web")
+    assert [process.read("/run/secrets/key") for process in cluster.running("web")] == [key]
+
+
+async def test_a_rotation_that_is_repeated_midway_can_still_be_rolled_back(cluster):
+    await cluster.shoal("secret create key -", stdin="old")
+    await cluster.shoal(f"{CREATE} --replicas 2 --update-delay 30s --secret key web:1")
+    for _ in range(2):
+        await cluster.shoal("secret update --detach key -", stdin="new")
+        await asyncio.sleep(5)
+        assert state(cluster) == "updating"
+    # From then on, no task keeps the old version from being deleted.
+    await cluster.until(lambda: state(cluster) == "completed", 120)
+    await asyncio.sleep(30)
+    await cluster.shoal("service rollback web")
+    assert [process.read("/run/secrets/key") for process in cluster.running("web")] == ["old"] * 2
+
+
 async def test_a_rollback_says_that_it_undoes_only_a_rotation(cluster):
     await cluster.shoal("secret create key -", stdin="old")
     await cluster.shoal(f"{CREATE} --secret key web:1")

@@ -3,6 +3,7 @@
 import asyncio
 import datetime as dt
 import random
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -14,6 +15,7 @@ from common.model.service import Service, UpdateConfig
 from common.model.task import SECOND, RestartPolicy, Task, TaskState
 from manager.control.chunked_iteration import exhaust_iterator
 from manager.deployments.compose_rules import ComposeRules
+from manager.orchestrator import orchestrator
 from manager.orchestrator.orchestrator import Orchestrator
 from manager.store.store import Event, Tx
 from tests.support import build
@@ -55,6 +57,25 @@ async def test_draining_a_node_ends_its_global_task_but_pausing_does_not(world: 
     assert nodes(world) == ["n1", "n3"]
     await world.node("n2", availability=Availability.ACTIVE)
     await world.all_running(web, 3)
+
+
+async def test_the_end_of_a_task_replans_no_service_that_does_not_wait_for_it(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only a global task on a drained node waits for others, and only until they have ended."""
+    logs = await world.create("logs", global_=True)
+    idle = await world.create("idle", replicas=3)
+    web = await world.create(replicas=3)
+    for service in (logs, idle, web):
+        await world.all_running(service, 3)
+    await world.node("n1", availability=Availability.DRAIN)
+    await world.all_running(logs, 2)
+    await asyncio.sleep(60)
+    plan_service = Mock(wraps=orchestrator.plan_service)
+    monkeypatch.setattr(orchestrator, "plan_service", plan_service)
+    await world.crash(running(world.tasks(web.id))[0])
+    await world.all_running(web, 3)
+    assert {call.args[0].service.id for call in plan_service.call_args_list} == {web.id}
 
 
 async def test_on_a_returned_node_the_old_global_task_stops_before_the_new_starts(
