@@ -3,6 +3,7 @@
 import pytest
 
 from manager.deployments import pinned_versions
+from manager.dispatcher.liveness import liveness
 from manager.orchestrator import orchestrator, reconcile_state
 from tests.support.cluster.command import Result
 from tests.support.finders.cluster_finder import kept
@@ -13,6 +14,7 @@ from tests.support.finders.cluster_finder.judges import (
     detours,
     judge,
     last_replica,
+    outages,
     progress,
     scope,
     truth,
@@ -50,6 +52,12 @@ cut-off w2
 +15s shoal service update --detach --image web:2 web
 +40s reconnect w2
 """  # noqa: E501
+SILENT_NODE = """machines m1 w1 w2
+shoal service create --name web --replicas 2 --publish 8080:80 --constraint node.role==worker web:1-slow
+power-off w1
++2s shoal service scale web=1
++8s start w1
+"""  # noqa: E501
 
 
 def forget_pinned_secrets(patch):
@@ -63,6 +71,10 @@ def start_beside_a_stopping_task(patch):
 def overlook_a_lack_of_room(patch):
     patch.setattr(orchestrator, "_lets_old_stop", lambda *_, **__: False)
     patch.setattr(orchestrator, "_fits_differently", lambda *_: False)
+
+
+def overlook_silence(patch):
+    patch.setattr(liveness, "SILENT_BEATS", 100)
 
 
 def stop_owners_first(patch):
@@ -117,6 +129,7 @@ PLANTED = [
     ),
     (STACK + "shoal service update --env-add A=1 shop_vpn", stop_owners_first, {data.ESCAPE}),
     (REBOOT, start_beside_a_stopping_task, {data.TWO_WRITERS}),
+    (SILENT_NODE, overlook_silence, {outages.LATE}),
     (NO_SPARE_NODE, overlook_a_lack_of_room, {f"{progress.WAKE_UP}: Orchestrator"}),
 ]
 

@@ -27,6 +27,7 @@ _SLACK_S = 5
 _NOTICE_S = 4  # a stop is ordered up to so long before its outage, and cannot be taken back
 _FAILOVER_S = 17  # until the tasks of a node that fails have been replaced
 _DETECTION_S = 3
+_UNNOTICED_S = 1.7  # until a heartbeat is overdue, and a stop that was ordered before then shows
 _RESTART_S = 6
 
 
@@ -147,7 +148,9 @@ def _cost_s(
         is_cause = bool(hit) and not is_silent and from_s >= fault.began_s
         if from_s - _NOTICE_S <= fault.began_s <= until_s and not is_cause:
             return whole_s
-    is_last = not history.serving(spec.service, fault.began_s + 1)
+    # The leader may have stopped the other replicas while it still counted on this one.
+    known_s = fault.began_s + (1 if fault.verb == "shut-down" else _UNNOTICED_S)
+    is_last = not history.serving(spec.service, known_s)
     return _FAILOVER_S + start_s if hit and is_last and not is_silent else _DETECTION_S
 
 
