@@ -4,7 +4,7 @@ import pytest
 
 from manager.deployments import pinned_versions
 from manager.dispatcher.liveness import liveness
-from manager.orchestrator import orchestrator, reconcile_state
+from manager.orchestrator import orchestrator, reconcile_state, stop_gate
 from tests.support.cluster.command import Result
 from tests.support.finders.cluster_finder import kept
 from tests.support.finders.cluster_finder.__main__ import main
@@ -52,6 +52,12 @@ cut-off w2
 +15s shoal service update --detach --image web:2 web
 +40s reconnect w2
 """  # noqa: E501
+LAST_NODE = """machines m1 w1 w2
+shoal service create --name web --publish 8080:80 --replicas-max-per-node 1 --update-order start-first --constraint node.role==worker web:1-slow
+shut-down w2
++5s shoal service update --detach --image web:2-slow web
++40s start w2
+"""  # noqa: E501
 SILENT_NODE = """machines m1 w1 w2
 shoal service create --name web --replicas 2 --publish 8080:80 --constraint node.role==worker web:1-slow
 power-off w1
@@ -75,6 +81,10 @@ def overlook_a_lack_of_room(patch):
 
 def overlook_silence(patch):
     patch.setattr(liveness, "SILENT_BEATS", 100)
+
+
+def make_room_with_the_last_replica(patch):
+    patch.setattr(stop_gate.StopGate, "has_other_replica", lambda *_: True)
 
 
 def stop_owners_first(patch):
@@ -130,6 +140,7 @@ PLANTED = [
     (STACK + "shoal service update --env-add A=1 shop_vpn", stop_owners_first, {data.ESCAPE}),
     (REBOOT, start_beside_a_stopping_task, {data.TWO_WRITERS}),
     (SILENT_NODE, overlook_silence, {outages.LATE}),
+    (LAST_NODE, make_room_with_the_last_replica, {outages.LATE}),
     (NO_SPARE_NODE, overlook_a_lack_of_room, {f"{progress.WAKE_UP}: Orchestrator"}),
 ]
 

@@ -63,6 +63,7 @@ class Spec:
     delay_s: float
     constraints: tuple[str, ...]
     is_one_per_node: bool
+    fills_node: bool  # two of its reservations do not fit on a machine
     fits_nowhere: bool  # it reserves more than a machine has, or wants a label that none has
     volumes: tuple[str, ...]  # the named ones
     has_shared_files: bool

@@ -236,9 +236,10 @@ def _spec(service: Service, now_s: float) -> Spec:
     reservations = template.resources and template.resources.reservations
     memory = reservations.memory_bytes if reservations else 0
     ports = spec.endpoint_spec.ports if spec.endpoint_spec else ()
+    fills_node = memory > _MACHINE_MEMORY / 2
     limits = (
         template.placement and template.placement.max_replicas,
-        memory > _MACHINE_MEMORY / 2,
+        fills_node,
         any(port.publish_mode == "host" for port in ports),
     )
     writable = [mount for mount in container.mounts if not mount.read_only]
@@ -254,6 +255,7 @@ def _spec(service: Service, now_s: float) -> Spec:
         delay_s=update.delay / 1e9,
         constraints=tuple(constraints),
         is_one_per_node=any(limits),
+        fills_node=fills_node,
         fits_nowhere=memory > _MACHINE_MEMORY or any("typo" in one for one in constraints),
         volumes=tuple(mount.source for mount in writable if mount.type == "volume"),
         has_shared_files=any(mount.type == "bind" for mount in writable),

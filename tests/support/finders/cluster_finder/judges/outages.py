@@ -7,7 +7,7 @@ A step may take a service down for as long as its commands alone do, plus each f
 import dataclasses
 from collections.abc import Iterator
 
-from tests.support.finders.cluster_finder.history import Fault, History, Spec, StepEnd
+from tests.support.finders.cluster_finder.history import NEVER, Fault, History, Spec, StepEnd
 from tests.support.finders.cluster_finder.judges import last_replica
 from tests.support.finders.cluster_finder.judges.expectations import (
     Finding,
@@ -151,7 +151,32 @@ def _cost_s(
     # The leader may have stopped the other replicas while it still counted on this one.
     known_s = fault.began_s + (1 if fault.verb == "shut-down" else _UNNOTICED_S)
     is_last = not history.serving(spec.service, known_s)
-    return _FAILOVER_S + start_s if hit and is_last and not is_silent else _DETECTION_S
+    loss_s = _FAILOVER_S + start_s if hit and is_last and not is_silent else _DETECTION_S
+    if _takes_spare_memory(history, spec, end, fault):
+        return loss_s + _stop_first_s(history, spec, end, fault)
+    return loss_s
+
+
+def _takes_spare_memory(history: History, spec: Spec, end: StepEnd, fault: Fault) -> bool:
+    """Whether `fault` leaves no node with the memory to start a task beside the only replica."""
+    if spec.replicas != 1 or not spec.fills_node or spec.order == "stop-first":
+        return False
+    nodes = suitable_nodes(spec, history.end_before(end.at_s))
+    away = {other.target for other in history.faults_within(fault.began_s, fault.ended_s)}
+    return fault.target in nodes and len(nodes - away) == 1
+
+
+def _stop_first_s(history: History, spec: Spec, end: StepEnd, fault: Fault) -> float:
+    """Return the gaps of an update that stops first during `fault`, and of its rollback."""
+    commands = history.commands_for(spec.service, end.began_s, fault.ended_s)
+    asked_s = min((command.began_s for command in commands), default=NEVER)
+    gap_s = 0.0
+    for run in history.runs_of(spec.service):
+        if max(asked_s, fault.began_s) <= run.started_s <= end.at_s:
+            until_s = run.served[0][0] if run.served else min(run.ended_s, end.at_s)
+            pull_s = PULL_S * ("big" in run.release)  # it gets its node only after the stop
+            gap_s += run.stop_s + pull_s + until_s - run.started_s
+    return gap_s
 
 
 def _costs_quorum(history: History, end: StepEnd, fault: Fault) -> bool:
