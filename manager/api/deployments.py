@@ -417,7 +417,7 @@ class Deployments:
         proposal = self._prepare_rollback(tx, target, request, is_automatic=is_automatic)
         review = losses.review_proposal(tx, proposal)
         if is_automatic:
-            data_losses.check_automatic_rollback(tx, review.spec)
+            data_losses.check_automatic_rollback(tx, review.spec, request.to)
         _free_proxy_ports(tx, review.spec)
         # The specs of `target` were authorized, but not with other variables.
         sent = request.stack.inputs if request.stack is not None else None
@@ -427,7 +427,7 @@ class Deployments:
         elif stopped := review.stopped_starts(started.wanted):
             raise Conflict(
                 f"that would stop {stopped[0].service_annotations.name}, which may be setting up "
-                f"its data; to go back anyway: shoal stack rollback {stack}"
+                f"its data; to go back anyway: {history.rollback_command(stack, request.to)}"
             )
         return started
 
@@ -690,7 +690,9 @@ class Deployments:
             return
 
         def write(tx: Tx) -> None:
-            back = self._roll_back(tx, ended.stack, RollbackRequest(), is_automatic=True).deployment
+            deployments = history.list_deployments(tx, ended.stack)
+            request = RollbackRequest(to=partial_rollbacks.target_among_failures(tx, deployments))
+            back = self._roll_back(tx, ended.stack, request, is_automatic=True).deployment
             tx.put(replace(ended, rolled_back_by=back.number))
 
         try:

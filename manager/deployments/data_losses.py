@@ -67,20 +67,21 @@ def check_service_rollback(view: View, service: Service, spec: StackSpec) -> Non
             )
 
 
-def check_automatic_rollback(view: View, spec: StackSpec) -> None:
+def check_automatic_rollback(view: View, spec: StackSpec, number: int = 0) -> None:
     """Raise Conflict if `spec` takes a volume from a database that had it before the failure.
 
     The sender has asked to undo the failed deployment, but not an earlier one that it skips.
+    `number` is that of the target; 0 stands for the last good deployment.
     """
     deployments = history.list_deployments(view, spec.name)
-    target = history.rollback_target(deployments, spec.name, 0)
+    target = history.rollback_target(deployments, spec.name, number)
     skipped = [one for one in deployments[1:] if one.number > target.number]
     after = replace(spec, services=(*spec.services, *(spec.left_out or ())))
     for old in _Comparison(view, after, prune=True).state_left_by_rollback():
         if any(_has_served_with(deployment, old) for deployment in skipped):
             raise Conflict(
                 f"{old.service} would go on without its data in volume {old.record}; to go back "
-                f"anyway: shoal stack rollback {spec.name}"
+                f"anyway: {history.rollback_command(spec.name, number)}"
             )
 
 

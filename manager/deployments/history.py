@@ -250,6 +250,12 @@ def rollback_target(history: Sequence[Deployment], stack: str, number: int) -> D
     raise Invalid(f"stack {stack} has no {what}; kept: {kept}; see: shoal stack history {stack}")
 
 
+def rollback_command(stack: str, number: int) -> str:
+    """Return the command that goes to `rollback_target` of `number`."""
+    option = f"--to {number} " if number else ""
+    return f"shoal stack rollback {option}{stack}"
+
+
 def successful_deployments(history: Sequence[Deployment]) -> list[Deployment]:
     """Return those that succeeded. Unverified ones count only if no recent one was verified.
 

@@ -5,15 +5,47 @@ from collections.abc import Collection, Iterable, Sequence
 from msgspec.structs import replace
 
 from common.model import project_mounts
-from common.model.deployment import OVERTAKEN, Deployment
+from common.model.deployment import OVERTAKEN, Deployment, DeploymentStep
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.stack_inputs import HeldVariable, lines_in_use, stored_lines
 from manager.deployments import carried_steps, contents
-from manager.deployments.history import sets_variables
+from manager.deployments.history import sets_variables, successful_deployments
 from manager.orchestrator.dependencies import dependency_names
 from manager.queries.stacks import stack_objects
+from manager.specs import revisions
 from manager.store.view import View
+
+
+def target_among_failures(view: View, history: Sequence[Deployment]) -> int:
+    """Return the number to go back to, if only other services have kept all from succeeding.
+
+    Return 0 for the usual target. The newest deployment of `history` is the one to undo.
+    """
+    failed, *earlier = history
+    if not failed.left_out or successful_deployments(history):
+        return 0
+    returning = carried_steps.returning_steps(failed)
+    return next((past.number for past in earlier if _has_worked_for(view, past, returning)), 0)
+
+
+def _has_worked_for(view: View, past: Deployment, returning: Sequence[DeploymentStep]) -> bool:
+    names = {step.name for step in returning}
+    # If no other service is to blame, their own pages may have failed, which no proof covers.
+    if all(step.is_ready for step in past.steps if step.name not in names):
+        return False
+    own = [step for step in past.steps if step.name in names and not step.is_one_time]
+    changed = {step.name for step in returning if step.is_changed}
+    has_way_back = any(step.name in changed for step in own)
+    return has_way_back and all(_is_proven(view, step) for step in own)
+
+
+def _is_proven(view: View, step: DeploymentStep) -> bool:
+    service = view.get(Service, step.service_id)
+    if service is None or step.is_pending:
+        return False
+    known = (*service.revisions, revisions.current_revision(service))
+    return any(revision.proven_at for revision in known if revision.number == step.revision)
 
 
 def narrow(

@@ -187,3 +187,35 @@ async def test_the_rollback_of_one_service_undoes_nothing_else(cluster):
     await cluster.shoal("stack env set shop LEVEL=debug")
     assert images(cluster) == ["web:1", "worker:hotfix", "worker:hotfix"]
     assert {process.read("/run/secrets/key") for process in cluster.running()} == {"key1"}
+
+
+CRASHES = Program(exits_after_s=0.5, exit_code=1)
+
+
+@pytest.mark.parametrize("attempts_without_rollback", [0, 1])
+async def test_a_service_goes_back_although_another_has_failed_the_first_deployment(
+    cluster, attempts_without_rollback
+):
+    for image in ("api:1", "web:2", "web:3"):
+        cluster.registry.push(image, CRASHES)
+    file = {"web": {"image": "web:1"}, "api": {"image": "api:1"}}
+    await deploy(cluster, "shop", file, code=1)
+    api = services(cluster)["shop_api"].spec
+    for _ in range(attempts_without_rollback):
+        await deploy(cluster, "shop", file | {"web": {"image": "web:2"}}, code=1)
+    file["web"] = {"image": "web:3"}
+    said = await deploy(cluster, "--rollback-on-failure shop web", file, code=1)
+    assert "runs deployment 1 again" in said
+    assert only_process(cluster, "shop_web").image == "web:1"
+    assert services(cluster)["shop_api"].spec == api
+
+
+@pytest.mark.parametrize(("broken", "named"), [(["api:1"], ""), (["api:1", "web:1"], "web")])
+async def test_no_automatic_rollback_ships_a_first_release_that_has_failed(cluster, broken, named):
+    for image in (*broken, "web:2"):
+        cluster.registry.push(image, CRASHES)
+    file = {"web": {"image": "web:1"}, "api": {"image": "api:1"}}
+    await deploy(cluster, "shop", file, code=1)
+    file["web"] = {"image": "web:2"}
+    said = await deploy(cluster, f"--rollback-on-failure shop {named}", file, code=1)
+    assert "it was not rolled back" in said
