@@ -2,9 +2,9 @@
 
 import pytest
 
-from manager.deployments import pinned_versions
+from manager.deployments import partial_rollbacks, pinned_versions
 from manager.dispatcher.liveness import liveness
-from manager.orchestrator import orchestrator, reconcile_state, stop_gate
+from manager.orchestrator import dependencies, orchestrator, reconcile_state, stop_gate
 from tests.support.cluster.command import Result
 from tests.support.finders.cluster_finder import kept
 from tests.support.finders.cluster_finder.__main__ import main
@@ -99,6 +99,18 @@ def stop_first_in_drains(patch):
     patch.setattr("manager.orchestrator.graceful_drain._may_run_twice", lambda *_: False)
 
 
+def go_back_only_to_successes(patch):
+    patch.setattr(partial_rollbacks, "target_among_failures", lambda *_: 0)
+
+
+def await_migrations_in_restarts(patch):
+    patch.setattr(dependencies, "_has_passed", lambda *_: False)
+
+
+def kept_text(name):
+    return (kept.DIRECTORY / f"{name}.txt").read_text()
+
+
 def only_exit_with(code, output=""):
     """Let each command do nothing, except those that create services."""
 
@@ -138,6 +150,12 @@ PLANTED = [
         {data.LOST_KEY, detours.CHANGED},
     ),
     (STACK + "shoal service update --env-add A=1 shop_vpn", stop_owners_first, {data.ESCAPE}),
+    (
+        kept_text("two-pipelines-after-a-failed-first-deployment"),
+        go_back_only_to_successes,
+        {scope.CANCELLED},
+    ),
+    (kept_text("no-deps-after-a-failed-migration"), await_migrations_in_restarts, {progress.FAILS}),
     (REBOOT, start_beside_a_stopping_task, {data.TWO_WRITERS}),
     (SILENT_NODE, overlook_silence, {outages.LATE}),
     (LAST_NODE, make_room_with_the_last_replica, {outages.LATE}),

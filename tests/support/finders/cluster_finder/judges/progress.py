@@ -14,6 +14,7 @@ from tests.support.finders.cluster_finder.judges.expectations import (
     possible_replicas,
     suitable_nodes,
 )
+from tests.support.finders.cluster_finder.requests import Request
 from tests.support.scenarios.player import INTERRUPTED, PATIENCE_S
 
 MISSING = "progress: a service with a good release lacks replicas"
@@ -64,6 +65,8 @@ def _has_to_succeed(history: History, command: Command) -> bool:
         return False  # it would replace another user's value; the project finder judges that
     if any(history.spec(service, before.at_s) is None for service in request.releases):
         return False  # nothing shows yet whether that service fits
+    if _awaits_failed_migration(history, command):
+        return False
     named = [spec for spec in history.servers(before.at_s) if request.names(spec.service)]
     specs = [spec for spec in history.specs if end.began_s <= spec.since_s <= end.at_s]
     is_good = all(map(is_sound, specs)) and all(map(is_sound_release, request.releases.values()))
@@ -72,6 +75,30 @@ def _has_to_succeed(history: History, command: Command) -> bool:
         is_limited |= any(spec.has_volume or spec.replicas is None for spec in named)
     has_nodes = all(suitable_nodes(spec, before) for spec in named)
     return bool(named) and is_good and has_nodes and not is_limited and is_all_well(history, before)
+
+
+def _awaits_failed_migration(history: History, command: Command) -> bool:
+    """Whether it brings new code, which must not start before a job that is still broken."""
+    request = command.request
+    before = history.end_before(command.began_s)
+    needed = {
+        name
+        for spec in history.servers(before.at_s)
+        if _brings_code(request, spec)
+        for name in before.needs.get(spec.service, ())
+    }
+    kept = (history.spec(name, before.at_s) for name in needed - request.releases.keys())
+    broken = [spec.service for spec in kept if spec and spec.is_job and not is_sound(spec)]
+    if request.command == "stack env set":  # it repeats the failed deployment
+        return any(f"failed: {job}:" in command.output for job in broken)
+    keys = (job.partition("_")[2] for job in broken)
+    return any(f"waits for service {key} (completed)" in command.output for key in keys)
+
+
+def _brings_code(request: Request, spec: Spec) -> bool:
+    has_release = request.releases.get(spec.service, spec.release) != spec.release
+    has_variable = request.command == "stack env set" or "--env-add" in request.options
+    return request.names(spec.service) and (has_release or has_variable)
 
 
 def _of_service(history: History, spec: Spec, end: StepEnd) -> Iterator[Finding]:

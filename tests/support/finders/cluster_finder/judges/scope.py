@@ -20,6 +20,7 @@ CANCELLED = "scope: a command cancels the work on a service that it does not nam
 ENV_SET = "scope: `env set` changes more than its variable"
 CUT_OFF = "scope: a correction cancels the release of another service"
 KINDS = (REPLACED, CANCELLED, CUT_OFF, ENV_SET)
+_DEPLOYING = ("stack deploy", "stack env set", "stack rollback")
 _DETACHED_S = 20  # so long the work of a detached command surely goes on
 
 
@@ -119,6 +120,24 @@ def _of_cancelled(history: History, command: Command) -> Iterator[Finding]:
         if is_good and is_accepted and is_sound(spec):
             text = f"after {later[0]}, {release} of {command} does not start"
             yield Finding(kind, end.at_s, text)
-        elif rolls_back and is_left_broken and has_served(history, service, command.began_s):
+        elif rolls_back and is_left_broken and _has_way_back(history, command, service):
             text = f"after {later[0]}, {release} of {command} is not rolled back"
             yield Finding(kind, end.at_s, text)
+
+
+def _has_way_back(history: History, command: Command, service: str) -> bool:
+    """Whether a deployment may have succeeded before, or the named service has worked in one."""
+    if not has_served(history, service, command.began_s):
+        return False
+    earlier = [one for one in history.commands if one.began_s < command.began_s]
+    deployments = [one for one in earlier if one.request.command in _DEPLOYING]
+    if any(deployment.exit_code != 1 for deployment in deployments):
+        return True
+    ends = [end for end in history.ends if end.at_s <= command.began_s]
+    is_partial = not command.request.stack
+    return is_partial and any(_serves_fully(history, service, end) for end in ends)
+
+
+def _serves_fully(history: History, service: str, end: StepEnd) -> bool:
+    spec = history.spec(service, end.at_s)
+    return spec is not None and len(history.serving(service, end.at_s)) >= (spec.replicas or 1)
