@@ -10,7 +10,7 @@ from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from common.model.stack_inputs import HeldVariable, lines_in_use, stored_lines
 from manager.deployments import carried_steps, contents
-from manager.deployments.history import sets_variables, successful_deployments
+from manager.deployments.history import last_successful, sets_variables
 from manager.orchestrator.dependencies import dependency_names
 from manager.queries.stacks import stack_objects
 from manager.specs import revisions
@@ -18,26 +18,34 @@ from manager.store.view import View
 
 
 def target_among_failures(view: View, history: Sequence[Deployment]) -> int:
-    """Return the number to go back to, if only other services have kept all from succeeding.
+    """Return the number to go back to, if the services have worked only where others have failed.
 
     Return 0 for the usual target. The newest deployment of `history` is the one to undo.
     """
     failed, *earlier = history
-    if not failed.left_out or successful_deployments(history):
+    if not failed.left_out:
         return 0
     returning = carried_steps.returning_steps(failed)
-    return next((past.number for past in earlier if _has_worked_for(view, past, returning)), 0)
-
-
-def _has_worked_for(view: View, past: Deployment, returning: Sequence[DeploymentStep]) -> bool:
+    lacking = {step.name for step in returning if step.is_changed}
+    if usual := last_successful(history):
+        lacking -= {step.name for step in usual.all_steps}
+        earlier = [past for past in earlier if past.number > usual.number]
     names = {step.name for step in returning}
+    with_them = (
+        past for past in earlier if any(_is_long_running(step, lacking) for step in past.steps)
+    )
+    return next((past.number for past in with_them if _has_worked_for(view, past, names)), 0)
+
+
+def _is_long_running(step: DeploymentStep, names: Collection[str]) -> bool:
+    return step.name in names and not step.is_one_time
+
+
+def _has_worked_for(view: View, past: Deployment, names: Collection[str]) -> bool:
     # If no other service is to blame, their own pages may have failed, which no proof covers.
     if all(step.is_ready for step in past.steps if step.name not in names):
         return False
-    own = [step for step in past.steps if step.name in names and not step.is_one_time]
-    changed = {step.name for step in returning if step.is_changed}
-    has_way_back = any(step.name in changed for step in own)
-    return has_way_back and all(_is_proven(view, step) for step in own)
+    return all(_is_proven(view, step) for step in past.steps if _is_long_running(step, names))
 
 
 def _is_proven(view: View, step: DeploymentStep) -> bool:

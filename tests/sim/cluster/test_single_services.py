@@ -219,3 +219,32 @@ async def test_no_automatic_rollback_ships_a_first_release_that_has_failed(clust
     file["web"] = {"image": "web:2"}
     said = await deploy(cluster, f"--rollback-on-failure shop {named}", file, code=1)
     assert "it was not rolled back" in said
+
+
+@pytest.mark.parametrize(("added", "returns"), [("web:1", True), ("web:broken", False)])
+async def test_a_service_that_a_failed_deployment_has_added_goes_back_if_it_has_worked(
+    cluster, added, returns
+):
+    for image in ("api:2", "web:broken", "web:2"):
+        cluster.registry.push(image, CRASHES)
+    await deploy(cluster, "shop", {"api": {"image": "api:1"}})
+    file = {"web": {"image": added}, "api": {"image": "api:2"}}
+    await deploy(cluster, "shop", file, code=1)
+    api = services(cluster)["shop_api"].spec
+    file["web"] = {"image": "web:2"}
+    await deploy(cluster, "--rollback-on-failure shop web", file, code=1)
+    assert [process.image for process in cluster.running("shop_web")] == [added] * returns
+    assert ("shop_web" in services(cluster)) == returns
+    assert services(cluster)["shop_api"].spec == api
+
+
+async def test_an_automatic_rollback_revives_no_release_from_before_a_removal(cluster):
+    for image in ("api:1", "web:2"):
+        cluster.registry.push(image, CRASHES)
+    await deploy(cluster, "shop", {"web": {"image": "web:1"}, "api": {"image": "api:1"}}, code=1)
+    file = {"api": {"image": "api:2"}}
+    await deploy(cluster, "--prune shop", file)
+    await deploy(
+        cluster, "--rollback-on-failure shop web", file | {"web": {"image": "web:2"}}, code=1
+    )
+    assert list(services(cluster)) == ["shop_api"]
