@@ -186,12 +186,20 @@ def has_touched_files(context: ServiceContext, slot: Slot) -> bool:
     return not any(runs_same_code(task, earlier) for task in slot.tasks)
 
 
+def has_never_started(task: Task) -> bool:
+    """Whether the status of `task` alone shows that it has had no process."""
+    status = task.status
+    if status.state is TaskState.SHUTDOWN:
+        return not status.ran_s and status.reason is Reason.NEVER_PLACED
+    return status.state < TaskState.STARTING or status.state is TaskState.REJECTED
+
+
 def _may_have_started(context: ServiceContext, slot: Slot, task: Task) -> bool:
     status = task.status
-    if status.state is not TaskState.SHUTDOWN:
-        return status.state >= TaskState.STARTING and status.state is not TaskState.REJECTED
-    if status.ran_s or status.reason is Reason.NEVER_PLACED:
-        return bool(status.ran_s)
+    if has_never_started(task):
+        return False
+    if status.state is not TaskState.SHUTDOWN or status.ran_s:
+        return True
     # With stop-first, a task starts only after its predecessor has ended.
     return update.is_start_first(context.service) or not any(
         not old.status.state.has_ended or old.status.timestamp >= status.timestamp

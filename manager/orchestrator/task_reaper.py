@@ -19,6 +19,7 @@ from common.model.service import Service, ServiceSize
 from common.model.task import Task, TaskState
 from common.volumes.service_kind import classify_task
 from manager.control.chunked_iteration import by_age, for_each_in_chunks, sorted_by_age
+from manager.orchestrator.new_tasks import has_never_started
 from manager.orchestrator.reconcile_state import Slot, SlotKey, is_unassigned, should_run, slot_key
 from manager.orchestrator.update import is_in_progress
 from manager.queries import kept_files
@@ -63,6 +64,8 @@ def expired_tasks(slot: Slot, limit: int, max_attempts: int) -> list[Task]:
         holders.add(max(reversed(history), key=lambda task: task.status.timestamp).id)
     if expired and not runs:  # the next start needs the files of the last one that was stopped
         holders.update([task.id for task in history if task.was_stopped and task.status.ran_s][-1:])
+    if expired:  # the last one that has started shows which spec has had the slot's volumes
+        holders.update([task.id for task in slot.tasks if not has_never_started(task)][-1:])
     return [task for task in expired if task.id not in holders]
 
 

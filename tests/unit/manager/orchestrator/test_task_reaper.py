@@ -83,7 +83,7 @@ def slot_of(service, *tasks) -> Slot:
 def test_the_task_with_the_files_stays_until_another_one_runs(stateful, expired) -> None:
     db = build.service("db", labels={STACK: "s", STATEFUL: stateful})
     ended = TaskState.SHUTDOWN
-    tasks = [build.task(db, id=f"t{n}", state=TaskState.REJECTED, desired=ended) for n in range(3)]
+    tasks = [build.task(db, id=f"t{n}", state=ended, desired=ended) for n in range(3)]
     tasks[0] = replace(tasks[0], status=TaskStatus(state=ended, ran_s=60))
     slot = slot_of(db, *tasks, build.task(db, id="next"))
     assert [task.id for task in expired_tasks(slot, 1, 0)] == expired
@@ -113,3 +113,18 @@ def test_a_task_that_has_outlived_a_crashing_release_stays_for_its_logs(limit, e
     history = [crashed(number, minute) for number, minute in enumerate([9, 1, 2, 3, 4])]
     slot = slot_of(web, *history, build.task(web, id="next", state=TaskState.RUNNING))
     assert [task.id for task in expired_tasks(slot, limit, 0)] == expired
+
+
+@pytest.mark.parametrize("limit", [0, 3])
+@pytest.mark.parametrize("first", [TaskState.SHUTDOWN, TaskState.RUNNING])
+def test_attempts_that_never_start_leave_the_last_task_that_has(limit, first) -> None:
+    web, ended = build.service("web"), TaskState.SHUTDOWN
+    old = build.task(web, id="old", state=first, desired=first)
+    crashed = build.task(web, id="crashed", state=TaskState.FAILED, desired=ended)
+    attempts = [
+        build.task(web, id=f"t{n}", state=TaskState.REJECTED, desired=ended) for n in range(5)
+    ]
+    slot = slot_of(web, old, crashed, *attempts, build.task(web, id="next"))
+    expired = [task.id for task in expired_tasks(slot, limit, 0)]
+    assert "t0" in expired
+    assert "crashed" not in expired
