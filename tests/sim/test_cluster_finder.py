@@ -18,6 +18,7 @@ from tests.support.finders.cluster_finder.judges import (
     progress,
     scope,
     truth,
+    way_back,
 )
 from tests.support.finders.cluster_finder.recorder import record
 from tests.support.scenarios.terminal import Terminal
@@ -64,6 +65,15 @@ power-off w1
 +2s shoal service scale web=1
 +8s start w1
 """  # noqa: E501
+ERROR_PAGES = """machines m1
+shoal service create --name web --update-order {} --label shoal.route=web.example.com:80 web:1
+shoal service update --image web:2-500 web
+shoal service update --update-failure-action rollback --image web:3-crashes web
+"""
+
+
+def return_to_any_spec(patch):
+    patch.setattr("manager.orchestrator.way_back.revisions.is_proven", lambda _: True)
 
 
 def forget_pinned_secrets(patch):
@@ -128,6 +138,7 @@ def only_exit_with(code, output=""):
 
 
 PLANTED = [
+    (ERROR_PAGES.format("start-first"), return_to_any_spec, {way_back.SERVICE_RETURNS}),
     (WEB + "shoal node drain --wait m1", stop_first_in_drains, {last_replica.SUCCESSOR}),
     (WEB + "shoal node drain --wait m1", only_exit_with(0), {truth.UNDONE}),
     (WEB + "shoal service scale web=3", only_exit_with(0), {truth.UNDONE}),
@@ -179,6 +190,10 @@ def test_a_judge_notices_a_planted_bug(text, plant, kinds, monkeypatch):
 @pytest.mark.parametrize("seed", range(32))
 def test_a_seed_shows_only_known_faults(seed):
     assert kinds_in(generate(seed)) <= kept.known_kinds()
+
+
+def test_error_pages_that_have_had_the_visitors_are_a_way_back():
+    assert kinds_in(parse(ERROR_PAGES.format("stop-first"))) == set()
 
 
 def test_commands_overlap_and_each_has_its_own_output():

@@ -56,7 +56,22 @@ def _returns(history: History, service: str) -> Iterator[Finding]:
             kind = STACK_RETURNS if is_stack and "rollback" not in new.status else SERVICE_RETURNS
             if recent and recent[-1].request.command.startswith("stack env"):
                 kind = REPEATS
+            if kind == SERVICE_RETURNS and _has_kept_visitors(history, new):
+                continue
             yield Finding(kind, at_s, f"{service} goes from {old.release} to {new.release}")
+
+
+def _has_kept_visitors(history: History, spec: Spec) -> bool:
+    """Whether the release answers with errors, but has had the visitors ever since it was healthy.
+
+    A route keeps it from them only while an old task passes, so not after `stop-first`.
+    """
+    runs = history.runs_of(spec.service)
+    return "500" in spec.release and any(
+        not any(other.serves_within(run.up_s, spec.since_s) for other in runs)
+        for run in runs
+        if run.release == spec.release and run.up_s <= spec.since_s
+    )
 
 
 def _asks(history: History, command: Command, spec: Spec, left_s: dict[str, float]) -> bool:
