@@ -33,7 +33,7 @@ from manager.store.store import Store, Tx, View
 from manager.store.watch import WatchLagged
 from manager.verdicts import front_changes, front_proofs, front_rounds, fronts
 from manager.verdicts.front_connections import FrontConnections
-from manager.verdicts.front_proofs import Proof, Step
+from manager.verdicts.front_proofs import OldProof, Proof, Step
 from manager.verdicts.front_rounds import FailedRound
 
 # Pages are probed at this interval until the nodes have switched traffic to the new tasks.
@@ -320,13 +320,21 @@ class _StackCheck:
         """Bring the visitors back to the old tasks, and return the pages that still fail."""
         await self._write(_use_old)
         await self._wait_for_nodes(ANSWER_S)
-        await self._connections.close_kept(pages, trials.service_ids, watches=False)
+        reconnect = partial(self._connections.close_kept, pages, trials.service_ids, watches=True)
+        can_reconnect = await reconnect()
+        proof = OldProof()
         deadline = loop_time() + _PROOFS_S
         for _ in range(front_proofs.proofs_needed(trials.slots)):
             failed, is_silent = await self._probe(pages)
-            if failed or is_silent or loop_time() >= deadline:
-                return failed
-        return []
+            seen = await self._connections.look(pages, trials.service_ids, CONNECT_S)
+            is_diverted = any(_has_current_spec(self._store.view(), id) for id in seen.task_ids)
+            proof.note(failed, has_reached_release=is_diverted)
+            if proof.has_fault or is_silent or loop_time() >= deadline:
+                break
+            if is_diverted and can_reconnect:
+                can_reconnect = await reconnect()
+        self._connections.stop_watching(pages)
+        return proof.failed_pages()
 
     async def _probe(self, pages: Sequence[RouteStatus]) -> tuple[list[RouteStatus], bool]:
         """Return the pages that fail, and whether a silence has sent visitors to the old tasks."""
@@ -428,6 +436,14 @@ def _awaits_its_turn(view: View, service: Service, slot: Slot) -> bool:
     return all(
         is_task_outdated(service, task, view.get(Node, task.node_id)) for task in slot.active
     )
+
+
+def _has_current_spec(view: View, task_id: str) -> bool:
+    task = view.get(Task, task_id)
+    service = task and view.get(Service, task.service_id)
+    if task is None or service is None:
+        return False
+    return not is_task_outdated(service, task, view.get(Node, task.node_id))
 
 
 def _other_services(view: View, trials: _Trials) -> list[Service]:

@@ -4,13 +4,14 @@ An answer says nothing about a new task unless that task has got the request.
 """
 
 import enum
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from common.model.extension_labels import ROUTE_CHECK
 from common.model.service import Service
 from common.model.task import Task
 from manager.orchestrator.front_trials import Trial
 from manager.orchestrator.reconcile_state import should_run
+from manager.routes.status import RouteStatus
 from manager.store.view import View
 from manager.verdicts import fronts
 
@@ -69,6 +70,29 @@ class Proof:
         """Whether another replica has answered, and the new one has yet to."""
         asked = {task.service_id for task in receivers}
         return any(task.service_id in asked for task in self.missed())
+
+
+class OldProof:
+    """The probes of one round, while the new tasks of the trials are on standby.
+
+    The release can still get requests: a replica that it has added, or whose old task was lost, is
+    in no trial. Its answers say nothing about the old tasks.
+    """
+
+    def __init__(self) -> None:
+        self._failed: Sequence[RouteStatus] = ()
+        self._has_passed = False
+        self.has_fault = False  # an old task has failed, or nobody can tell which task has
+
+    def note(self, failed: Sequence[RouteStatus], *, has_reached_release: bool) -> None:
+        self._failed = failed or self._failed
+        if not has_reached_release:
+            self.has_fault = bool(failed)
+            self._has_passed = not failed
+
+    def failed_pages(self) -> list[RouteStatus]:
+        """Return the pages that fail. Without a good answer of an old task, each error counts."""
+        return [] if self._has_passed else list(self._failed)
 
 
 def proofs_needed(slots: int) -> int:

@@ -443,3 +443,14 @@ async def test_a_worker_gets_no_release_that_its_front_rejects():
         await deploy(cluster, "shop", services, code=1)
         assert images(cluster) == ["app:1"]
         assert only_process(cluster, "shop_worker").image == "worker:1"
+
+
+@pytest.mark.parametrize("front", [NGINX, CADDY], ids=["nginx", "caddy"])
+@pytest.mark.parametrize(("before", "after"), [(1, 2), (2, 3), (2, 6)])
+async def test_errors_of_added_replicas_do_not_count_against_the_old_tasks(front, before, after):
+    async with shop(BROKEN, replicas=before, front=front) as cluster:
+        old = cluster.running("shop_app")
+        output = await release(cluster, 2, code=1, replicas=after)
+        assert "of shop_nginx fails with the new task: GET / got status 500" in output
+        await cluster.settle()
+        assert set(old) <= set(serving(cluster))

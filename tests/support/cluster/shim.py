@@ -56,6 +56,7 @@ class Process:
         self.kept: Process | None = None  # the task to which a front has a connection
         self._turns = itertools.count()
         self.receivers: set[Process] = set()  # the tasks to which it has passed requests
+        self.watchers: set[object] = set()  # those who look at its receivers
         self._loop = asyncio.get_running_loop()
         self.started_s = self._loop.time()
         self.ended_s: float | None = None
@@ -87,7 +88,10 @@ class Process:
 
     @property
     def http_status(self) -> int:
-        """Its answer to a request. A front gives the worst one of the tasks that it reaches."""
+        """Its answer to a request. A front gives the worst one of the tasks that it reaches.
+
+        But whoever watches its packets has to see one task for each request.
+        """
         if not self.program.upstream:
             return self.program.http_status
         asked = self._upstreams()
@@ -96,6 +100,8 @@ class Process:
         elif self.program.keeps_connection and asked:
             self.kept = asked[next(self._turns) % len(asked)]
             asked = [self.kept]
+        elif self.watchers and asked:
+            asked = [asked[next(self._turns) % len(asked)]]
         self.receivers.update(asked)
         return max((process.program.http_status for process in asked), default=502)
 

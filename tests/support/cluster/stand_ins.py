@@ -307,6 +307,7 @@ class _MarkedPackets:
     def __init__(self, pid: int, _: bytes) -> None:
         self._front = current_machine().shim.find(pid)
         self._front.receivers.clear()
+        self._front.watchers.add(self)
 
     def take_receivers(self) -> set[str]:
         sandboxes = [process.sandbox for process in self._front.receivers if process.sandbox]
@@ -314,7 +315,7 @@ class _MarkedPackets:
         return {one.address.partition("/")[0] for each in sandboxes for one in each.attachments}
 
     def close(self) -> None:
-        """Do nothing: it has no socket."""
+        self._front.watchers.discard(self)
 
 
 async def _close_kept(pid: int, *_: object) -> bool:
