@@ -61,7 +61,7 @@ async def test_a_network_stays_while_a_rollback_may_need_the_network() -> None:
 async def test_a_lower_limit_of_ended_tasks_also_removes_existing_tasks() -> None:
     store, web, ended = memory_store(), build.service("web"), TaskState.SHUTDOWN
     tasks = [build.task(web, id=f"t{n}", state=ended, desired=ended) for n in range(8)]
-    tasks.append(build.task(web, id="runs", node="n1", state=TaskState.RUNNING))
+    tasks.append(build.task(web, id="up", node="n1", state=TaskState.RUNNING))  # the newest, by id
     for each in (build.cluster(), web, *tasks):
         await store.update(lambda tx, each=each: tx.put(each))
     loops, left = Loops(store, Reaper()), []
@@ -72,7 +72,7 @@ async def test_a_lower_limit_of_ended_tasks_also_removes_existing_tasks() -> Non
         await store.update(lambda tx, changed=changed: tx.put(changed))
         await loops.settle()
         left.append(sorted(task.id for task in store.view().find(Task)))
-    assert left == [["runs", "t4", "t5", "t6", "t7"], ["runs", "t7"], ["runs"]]
+    assert left == [["t4", "t5", "t6", "t7", "up"], ["t7", "up"], ["up"]]
 
 
 def slot_of(service, *tasks) -> Slot:
