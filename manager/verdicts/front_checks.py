@@ -440,7 +440,7 @@ def _awaits_its_turn(view: View, service: Service, slot: Slot) -> bool:
 
 def _has_current_spec(view: View, task_id: str) -> bool:
     task = view.get(Task, task_id)
-    service = task and view.get(Service, task.service_id)
+    service = view.get(Service, task.service_id) if task else None
     if task is None or service is None:
         return False
     return not is_task_outdated(service, task, view.get(Node, task.node_id))
