@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from tests.support.cluster.visitors import SAMPLE_S
 from tests.support.finders.cluster_finder.history import NEVER, History, Run, Spec, listed
 from tests.support.finders.cluster_finder.judges.expectations import (
     Finding,
@@ -27,12 +28,26 @@ def findings(history: History) -> Iterator[Finding]:
     for run in history.runs:
         if not run.served or run.signal_s == NEVER:
             continue
-        at_s = run.served[-1][1]
+        at_s = _withdrawn_s(history, run)
         spec = history.spec(run.service, at_s)
         if spec is None or run.signal_s - at_s > _SIGNAL_S or history.serving(run.service, at_s):
             continue
         if not _is_forced(history, run, spec, at_s):
             yield from _judge_stop(history, run, spec, at_s)
+
+
+def _withdrawn_s(history: History, run: Run) -> float:
+    """Return when the task was taken from the visitors.
+
+    A daemon that has hung comes back with its old table, which does not take that order back.
+    """
+    *earlier, (since_s, until_s) = run.served
+    has_thawed = any(
+        fault.verb == "freeze" and fault.target != run.machine and fault.began_s < earlier[-1][1]
+        for fault in history.faults
+        if earlier and abs(fault.ended_s - since_s) <= SAMPLE_S
+    )
+    return earlier[-1][1] if has_thawed else until_s
 
 
 def _is_forced(history: History, run: Run, spec: Spec, at_s: float) -> bool:

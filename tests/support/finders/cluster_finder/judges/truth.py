@@ -69,8 +69,20 @@ def _of_exit_code(history: History, command: Command) -> Iterator[Finding]:
         has_run = any(run.release in asked for run in history.runs_of(service))
         if spec.release not in asked and not has_run and spec.replicas != 0:
             yield Finding(OVERTAKEN, at_s, f"after {command}, {service} has {spec.release}")
+        elif _is_followed(history, command, spec):
+            continue
         elif spec.release in asked and _has_to_have_run(history, spec, at_s):
             yield Finding(EXIT_CODE, at_s, f"after {command}, {spec.release} has not run")
+
+
+def _is_followed(history: History, command: Command, spec: Spec) -> bool:
+    """Whether the release of `command` has run, and `spec` is from a command that still waits."""
+    own = dataclasses.replace(spec, release=command.request.releases[spec.service])
+    return not _has_to_have_run(history, own, command.ended_s) and any(
+        later.request.releases.get(spec.service) == spec.release
+        for later in history.commands_within(command.ended_s, command.ended_s)
+        if later.began_s > command.began_s
+    )
 
 
 def _of_drain(history: History, command: Command) -> Iterator[Finding]:
