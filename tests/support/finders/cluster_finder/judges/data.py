@@ -3,7 +3,7 @@
 import itertools
 from collections.abc import Iterator
 
-from tests.support.finders.cluster_finder.history import History, Overlap, StepEnd, Write
+from tests.support.finders.cluster_finder.history import Fault, History, Overlap, StepEnd, Write
 from tests.support.finders.cluster_finder.judges.expectations import Finding, is_disturbed
 
 TWO_WRITERS = "data: two tasks of one slot write to the same files"
@@ -35,14 +35,22 @@ def _may_overlap(history: History, overlap: Overlap) -> bool:
     if None in specs or any(spec.order == "start-first" for spec in specs if spec):
         return True
     # A node runs its tasks unheard for longer than their loss grace, which a drain overrules.
-    # One that shuts down is heard, unless the quorum may depend on it.
+    faults = history.faults_within(at_s - _RECONNECT_S, at_s)
     is_unheard = old.machine != new.machine and any(
-        fault.target == old.machine and (fault.verb != "shut-down" or old.machine.startswith("m"))
-        for fault in history.faults_within(at_s - _RECONNECT_S, at_s)
+        _silences(history, fault, old.machine) for fault in faults
     )
     commands = history.commands_within(history.end_before(at_s).at_s, at_s)
     is_overruled = any(command.request.is_about_nodes for command in commands)
     return is_unheard and (is_overruled or not all(spec.has_loss_grace for spec in specs if spec))
+
+
+def _silences(history: History, fault: Fault, machine: str) -> bool:
+    """Whether the leader cannot hear the machine."""
+    if fault.target == machine:  # one that shuts down is heard, unless the quorum may depend on it
+        return fault.verb != "shut-down" or machine.startswith("m")
+    nodes = history.end_before(fault.began_s).nodes
+    managers = [name for name, node in nodes.items() if node.is_manager]
+    return fault.verb == "cut-off" and managers == [fault.target]
 
 
 def _latest_writes(history: History, end: StepEnd) -> list[Write]:
