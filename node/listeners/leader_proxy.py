@@ -208,8 +208,11 @@ async def _next(
     may have lost its power and never closes the connection.
     """
     while True:
-        async with at_most(_CHUNK_LOOK_S):
-            return await content.readany()
+        try:
+            async with at_most(_CHUNK_LOOK_S):
+                return await content.readany()
+        except RuntimeError as error:  # aiohttp's, if this daemon has closed the connection
+            raise ConnectionResetError("the daemon stops") from error
         if is_disconnected(request):
             raise ConnectionResetError("the client has disconnected")
         if request.get(IS_ENDLESS) and await is_replaced():

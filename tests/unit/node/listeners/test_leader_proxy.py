@@ -297,3 +297,44 @@ async def test_a_stream_from_a_silent_leader_ends_when_another_one_leads(
         manager.leader_address = "m2:2377"
         with pytest.raises(aiohttp.ClientPayloadError):
             await asyncio.wait_for(got.read(), 20)
+
+
+async def test_an_answer_breaks_off_without_a_traceback_when_the_daemon_stops(monkeypatch, caplog):
+    monkeypatch.setattr(forwarding, "_CHUNK_LOOK_S", 0.01)
+    is_over = asyncio.Event()
+
+    async def pauses(request):
+        response = web.StreamResponse()
+        await response.prepare(request)
+        await response.write(b"half")
+        await is_over.wait()
+        return response
+
+    leading = web.Application()
+    leading.router.add_get("/forward/{rest}", pauses)
+    async with (
+        TestServer(leading) as leader,
+        aiohttp.ClientSession() as of_daemon,
+        aiohttp.ClientSession() as of_user,
+    ):
+
+        async def ask(address, method, path, *_, **__):
+            return await of_daemon.request(method, leader.make_url(path))
+
+        async def hand_over(request):
+            return await forward_to_leader(SimpleNamespace(request=ask), manager, request)
+
+        manager = SimpleNamespace(
+            leader_address="m1:2377",
+            wait_leader=lambda _: asyncio.sleep(0),
+            wait_for_new_leader=lambda _: asyncio.Event().wait(),
+        )
+        following = web.Application()
+        following.router.add_get("/{rest}", hand_over)
+        async with TestServer(following) as follower, of_user.get(follower.make_url("/a")) as got:
+            assert await got.content.readany() == b"half"
+            await of_daemon.close()
+            with pytest.raises(aiohttp.ClientPayloadError):
+                await got.read()
+            is_over.set()
+    assert [record for record in caplog.records if record.exc_info] == []
