@@ -340,11 +340,21 @@ class Orchestrator:
         if task_plan.awaits_other_services:
             self._stopping_later[id] = None
         left = self._write(tx, context, task_plan)
+        if task_plan.changed and self._has_stale_name(tx, context.service):
+            self._dirty[id] = None
         if task_plan.slot_count >= LARGE and context.service.spec.mode.replicated is not None:
             self._start_tracker(tx, context, task_plan, left)
         elif left:
             self._dirty[id] = None  # the remaining changes are planned again in the next pass
         return task_plan.wake_at
+
+    def _has_stale_name(self, view: View, service: Service) -> bool:
+        """Whether the lasting host name is that of a replica which a scaling has just stopped."""
+        if not service.hostname:
+            return False
+        tasks = view.find(Task, service_id=service.id)
+        named = lasting_hostname.with_lasting_hostname(view, self._stacks, service, tasks)
+        return named is not service
 
     def _start_tracker(
         self, tx: Tx, context: ServiceContext, task_plan: TaskPlan, left: list[Task]
