@@ -163,8 +163,8 @@ async def test_a_database_and_growth_within_a_reservation_get_no_limit(small: Sm
 async def test_a_task_may_take_the_memory_of_a_build_which_dies_first(small: SmallNode) -> None:
     build = await small.holding("step", 200, BUILD)
     site = await small.holding("site", 200)
-    await until(lambda: small.limit(site))
-    assert small.limit(site) > TOTAL - HEADROOM - 16 * MB
+    # A limit from a moment in which the site still grew is lower, until the guard's next look.
+    await until(lambda: small.limit(site) > TOTAL - HEADROOM - 16 * MB)
     assert 0 < small.limit(build) < TOTAL
     assert (score(build), score(site)) == (FIRST_TO_DIE, TASK_SCORE)
 
