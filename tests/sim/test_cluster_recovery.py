@@ -37,6 +37,7 @@ from tests.support.cluster import state_backups
 from tests.support.cluster.backup_repository import BackupRepository
 from tests.support.cluster.cluster import LONE_MANAGER, SimulatedCluster, simulated_cluster
 from tests.support.cluster.machine import Machine
+from tests.support.cluster.registry import Program
 from tests.support.cluster.shim import Process
 from tests.support.fakes.memory_proposer import START, LoopClock, memory_store
 
@@ -270,6 +271,22 @@ async def test_a_crash_at_the_first_start_after_a_restore_rolls_no_update_back()
         await world.recover()
         assert not crashes
         assert [process.image for process in world.cluster.running("web")] == ["web:2"] * 2
+
+
+@pytest.mark.parametrize(("action", "working"), [("rollback", 3), ("pause", 2)])
+async def test_a_restore_gives_a_hanging_release_no_further_replica(action, working) -> None:
+    async with workers("m1") as world:
+        cluster = world.cluster
+        cluster.registry.push("web:2", Program(is_healthy=False))
+        rules = f"--health-cmd true --health-start-period 1m --update-failure-action {action}"
+        await cluster.shoal(f"service create --name web --replicas 3 {rules} web:1")
+        await cluster.shoal("service update --detach --image web:2 web")
+        await asyncio.sleep(5)
+        await world.lose("n1")
+        with contextlib.suppress(Conflict):  # it names the update that has failed
+            await world.recover()
+        await asyncio.sleep(300)
+        assert [process.image for process in cluster.running("web")].count("web:1") == working
 
 
 async def test_a_damaged_version_names_the_way_to_another() -> None:

@@ -12,7 +12,7 @@ The store has all that was decided, so a second call continues after any step.
 import asyncio
 import contextlib
 import shlex
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 
 from msgspec.structs import replace
@@ -31,7 +31,7 @@ from common.model.backups import (
 from common.model.deployment import Deployment
 from common.model.node import Node
 from common.model.service import Service
-from common.model.task import Task
+from common.model.task import Task, TaskState
 from common.protocol.backups import RESTORE, BackupVolume
 from common.protocol.local_volumes import SET_ASIDE
 from manager.api.nodes import Nodes
@@ -43,6 +43,7 @@ from manager.dispatcher.requests.volume_requests import VolumeRequests
 from manager.queries import nodes
 from manager.queries.nodes import hostname_or_id
 from manager.specs.local_volumes import HOME, unwritten_names
+from manager.specs.outdated_tasks import matches_spec
 from manager.store.store import Store, Tx, View
 from manager.verdicts.rollout_evaluator import RouteChecker
 from manager.volume_operations.move_plan import source_node
@@ -112,7 +113,7 @@ class ClusterRecovery:
             )
             await self._replace_nodes(await self._lost(new_ids), new_ids)
             await self._restore_volumes(new_ids[0], wanted)
-            await self._resume()
+            await self._store.update(_finish)
         await report.wait_and_summarize(self._store, self._clock, self._routes, self._say)
 
     async def _lost(self, new_ids: Sequence[str]) -> list[str]:
@@ -150,6 +151,8 @@ class ClusterRecovery:
             await self._say(f"the new machine {hostname_or_id(new)} replaces {hostname_or_id(old)}")
         follow = partial(replacement_nodes.retarget_service, renaming=renaming, lost=successors)
         for service in view.find(Service):
+            # First, while the tasks still match their specs and show which of them have run.
+            await self._store.update(partial(_end_empty_update, service.id, successors))
             await self._store.update(partial(follow, id=service.id))
         for deployment in view.find(Deployment):
             step = partial(
@@ -247,11 +250,6 @@ class ClusterRecovery:
                 f"{hostname_or_id(node)}: version {backup_version(begun)} is set aside as {aside}"
             )
         return begun != snapshot.made_at
-
-    async def _resume(self) -> None:
-        for service in self._store.view().find(Service):
-            await self._store.update(partial(_end_empty_update, service.id))
-        await self._store.update(_finish)
 
 
 def _pairs(
@@ -366,17 +364,20 @@ def _note_unknown(snapshots: Sequence[Snapshot], tx: Tx) -> None:
         _change(tx, notes=tuple(dict.fromkeys((*recovery.notes, note))))
 
 
-def _end_empty_update(id: str, tx: Tx) -> None:
-    """End an update that has no task left to replace.
+def _end_empty_update(id: str, lost: Collection[str], tx: Tx) -> None:
+    """End an update that has no task left to replace, if its spec has run.
 
     When all services start at once, a task may fail until its database runs. That is no reason for
-    a rollback.
+    a rollback. But a spec that has never run must not get all replicas.
     """
     service = tx.get(Service, id)
     if service is None or service.update_status is None:
         return
-    is_idle = not any(map(nodes.is_placed, tx.find(Task, service_id=id)))
-    if is_idle and service.update_status.state == "updating":
+    placed = list(filter(nodes.is_placed, tx.find(Task, service_id=id)))
+    is_idle = all(task.node_id in lost for task in placed)
+    running = (task for task in placed if task.status.state is TaskState.RUNNING)
+    has_run = any(matches_spec(task, service, service.spec) for task in running)
+    if is_idle and has_run and service.update_status.state == "updating":
         tx.put(replace(service, update_status=None))
 
 
