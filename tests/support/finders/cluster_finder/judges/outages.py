@@ -74,9 +74,10 @@ def _has_stopped_container(history: History, service: str, machine: str, at_s: f
     stops = [command for command in commands if command.request.command == "stack stop"]
     runs = (run for run in history.runs_of(service) if run.started_s < at_s)
     last_runs = {run.slot: run for run in runs}.values()
-    return bool(stops) and any(
-        run.machine == machine and run.runs_within(stops[-1].began_s, stops[-1].ended_s)
+    return any(
+        run.machine == machine and run.runs_within(stop.began_s, stop.ended_s)
         for run in last_runs
+        for stop in stops
     )
 
 
