@@ -32,8 +32,8 @@ from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.store import Store, Tx, View
 from manager.store.watch import WatchLagged
 from manager.verdicts import front_changes, front_proofs, front_rounds, fronts
-from manager.verdicts.front_connections import FrontConnections
-from manager.verdicts.front_proofs import OldProof, Proof, Step
+from manager.verdicts.front_connections import FrontConnections, Sighting
+from manager.verdicts.front_proofs import OldProof, Proof, Receivers, Step
 from manager.verdicts.front_rounds import FailedRound
 
 # Pages are probed at this interval until the nodes have switched traffic to the new tasks.
@@ -41,7 +41,7 @@ _SWITCH_S = 0.2
 # If a probe takes this long, traffic returns to the old tasks. That leaves two of the five seconds
 # within which it has to be back.
 _SILENCE_S = 3.0
-# A round starts no more probes after this time, so a slow page is probed less often.
+# After this time, a round starts only the probes that it needs, so a slow page gets fewer.
 _PROOFS_S = 5.0
 # Pages are probed at this interval while a new task starts.
 _WATCH_S = 2.0
@@ -320,21 +320,31 @@ class _StackCheck:
         """Bring the visitors back to the old tasks, and return the pages that still fail."""
         await self._write(_use_old)
         await self._wait_for_nodes(ANSWER_S)
+        is_shared = _has_release_outside_trials(self._store.view(), trials)
+        # A sighting does not say for which page a task was asked.
+        groups = [[page] for page in pages] if is_shared else [list(pages)]
+        deadline = loop_time() + _PROOFS_S
+        failed = []
+        for group in groups:
+            proof = OldProof(trials.slots, is_shared=is_shared)
+            failed += await self._prove_old(proof, group, trials, deadline)
+        self._connections.stop_watching(pages)
+        return failed
+
+    async def _prove_old(
+        self, proof: OldProof, pages: Sequence[RouteStatus], trials: _Trials, deadline: float
+    ) -> list[RouteStatus]:
         reconnect = partial(self._connections.close_kept, pages, trials.service_ids, watches=True)
         can_reconnect = await reconnect()
-        proof = OldProof()
-        deadline = loop_time() + _PROOFS_S
-        for _ in range(front_proofs.proofs_needed(trials.slots)):
+        while True:
             failed, is_silent = await self._probe(pages)
             seen = await self._connections.look(pages, trials.service_ids, CONNECT_S)
-            is_diverted = any(_has_current_spec(self._store.view(), id) for id in seen.task_ids)
-            proof.note(failed, has_reached_release=is_diverted)
-            if proof.has_fault or is_silent or loop_time() >= deadline:
-                break
-            if is_diverted and can_reconnect:
+            is_late = is_silent or loop_time() >= deadline
+            step = proof.note(failed, _receivers(self._store.view(), seen), is_late=is_late)
+            if step is Step.END:
+                return proof.failed_pages()
+            if step is Step.RECONNECT and can_reconnect:
                 can_reconnect = await reconnect()
-        self._connections.stop_watching(pages)
-        return proof.failed_pages()
 
     async def _probe(self, pages: Sequence[RouteStatus]) -> tuple[list[RouteStatus], bool]:
         """Return the pages that fail, and whether a silence has sent visitors to the old tasks."""
@@ -438,12 +448,23 @@ def _awaits_its_turn(view: View, service: Service, slot: Slot) -> bool:
     )
 
 
-def _has_current_spec(view: View, task_id: str) -> bool:
-    task = view.get(Task, task_id)
-    service = view.get(Service, task.service_id) if task else None
-    if task is None or service is None:
-        return False
-    return not is_task_outdated(service, task, view.get(Node, task.node_id))
+def _has_release_outside_trials(view: View, trials: _Trials) -> bool:
+    return any(
+        should_run(task) and not task.is_standby and _has_current_spec(view, task)
+        for id in trials.service_ids
+        for task in view.find(Task, service_id=id)
+    )
+
+
+def _receivers(view: View, seen: Sighting) -> Receivers:
+    tasks = filter(None, (view.get(Task, id) for id in seen.task_ids))
+    are_new = [_has_current_spec(view, task) for task in tasks]
+    return Receivers(not all(are_new), any(are_new), seen.is_complete)
+
+
+def _has_current_spec(view: View, task: Task) -> bool:
+    service = view.get(Service, task.service_id)
+    return service is not None and not is_task_outdated(service, task, view.get(Node, task.node_id))
 
 
 def _other_services(view: View, trials: _Trials) -> list[Service]:

@@ -5,6 +5,8 @@ An answer says nothing about a new task unless that task has got the request.
 
 import enum
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from http import HTTPStatus
+from typing import NamedTuple
 
 from common.model.extension_labels import ROUTE_CHECK
 from common.model.service import Service
@@ -72,23 +74,45 @@ class Proof:
         return any(task.service_id in asked for task in self.missed())
 
 
-class OldProof:
-    """The probes of one round, while the new tasks of the trials are on standby.
+class Receivers(NamedTuple):
+    """Whose tasks were seen to get a probe."""
 
-    The release can still get requests: a replica that it has added, or whose old task was lost, is
-    in no trial. Its answers say nothing about the old tasks.
+    has_old: bool
+    has_release: bool
+    is_complete: bool  # all nodes of the fronts have told it
+
+
+class OldProof:
+    """The probes of some pages in one round, while the new tasks of the trials are on standby.
+
+    With `is_shared`, the release still gets requests: a replica that it has added, or whose old
+    task is gone, is in no trial. Then an answer, good or bad, says something about the old tasks
+    only if they alone were seen to get the request.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, slots: int, *, is_shared: bool) -> None:
+        self._is_shared = is_shared
+        self._probes_left = proofs_needed(slots)
         self._failed: Sequence[RouteStatus] = ()
         self._has_passed = False
-        self.has_fault = False  # an old task has failed, or nobody can tell which task has
 
-    def note(self, failed: Sequence[RouteStatus], *, has_reached_release: bool) -> None:
+    def note(self, failed: Sequence[RouteStatus], seen: Receivers, *, is_late: bool) -> Step:
+        """Count a probe, and return what comes next."""
+        self._probes_left -= 1
         self._failed = failed or self._failed
-        if not has_reached_release:
-            self.has_fault = bool(failed)
+        # A task that refuses is never seen. An old one may be, with somebody else's probe.
+        is_refused = any(page.status == HTTPStatus.BAD_GATEWAY for page in failed)
+        can_tell = self._is_shared and seen.is_complete
+        may_be_release = seen.has_release or (can_tell and is_refused)
+        if not may_be_release and (seen.has_old or not can_tell):
             self._has_passed = not failed
+            if failed:
+                return Step.END
+        # A release that hangs uses up the time, which must not cost the old tasks their turn.
+        is_turn_due = may_be_release and not self._has_passed
+        if not self._probes_left or (is_late and not is_turn_due):
+            return Step.END
+        return Step.RECONNECT if seen.has_release else Step.PROBE
 
     def failed_pages(self) -> list[RouteStatus]:
         """Return the pages that fail. Without a good answer of an old task, each error counts."""

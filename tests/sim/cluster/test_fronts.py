@@ -11,9 +11,10 @@ import pytest
 from manager.deployments import unchecked_releases
 from manager.verdicts import front_connections
 from tests.sim.cluster.steps import JOB, change_program, deploy, output_of
+from tests.support.cluster import stand_ins
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import only_process, tasks_of
-from tests.support.cluster.registry import Program
+from tests.support.cluster.registry import HANGS, REFUSES, Program
 from tests.support.cluster.shim import Process
 from tests.support.cluster.visitors import serving
 from worker.probes import kept_connections
@@ -381,8 +382,11 @@ async def test_a_good_release_changes_its_front_afterwards():
         assert old.ended_s <= only_process(cluster, "shop_nginx").started_s
 
 
-@pytest.mark.parametrize(("replicas", "front"), [(1, {}), (2, {}), (4, {}), (1, CHECKED)])
-async def test_app_and_front_move_to_a_new_port_together(monkeypatch, replicas, front):
+@pytest.mark.parametrize(
+    ("before", "replicas", "front"),
+    [(1, 1, {}), (2, 2, {}), (4, 4, {}), (1, 1, CHECKED), (1, 2, {}), (2, 6, {})],
+)
+async def test_app_and_front_move_to_a_new_port_together(monkeypatch, before, replicas, front):
     def status(process):
         """Each front reaches only the tasks of its own release."""
         if not process.program.upstream:
@@ -401,7 +405,7 @@ async def test_app_and_front_move_to_a_new_port_together(monkeypatch, replicas, 
                 change_program(process, is_healthy=status(process) == 200)
             await asyncio.sleep(STEP_S)
 
-    async with shop(Program(), replicas=replicas) as cluster, asyncio.TaskGroup() as group:
+    async with shop(Program(), replicas=before) as cluster, asyncio.TaskGroup() as group:
         cluster.registry.push("nginx:2", Program(upstream="app", boot_s=1))
         monkeypatch.setattr(Process, "http_status", property(status))
         checks = group.create_task(check_health())
@@ -454,3 +458,56 @@ async def test_errors_of_added_replicas_do_not_count_against_the_old_tasks(front
         assert "of shop_nginx fails with the new task: GET / got status 500" in output
         await cluster.settle()
         assert set(old) <= set(serving(cluster))
+
+
+def routes(count):
+    hosts = ",".join(f"h{number}.example.com:80" for number in range(count))
+    return {"deploy": {"labels": {"shoal.route": hosts}}}
+
+
+@pytest.mark.parametrize(
+    ("status", "pages", "before", "after", "front"),
+    [
+        (REFUSES, 1, 1, 2, NGINX),
+        (REFUSES, 1, 2, 3, CADDY),
+        (REFUSES, 3, 2, 6, NGINX),
+        (500, 3, 2, 6, NGINX),
+        (HANGS, 1, 1, 2, NGINX),
+        (HANGS, 1, 2, 6, NGINX),
+        (HANGS, 3, 2, 6, NGINX),
+    ],
+)
+async def test_the_old_tasks_stay_however_added_replicas_fail(status, pages, before, after, front):
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("nginx:1", front)
+        cluster.registry.push("app:2", Program(http_status=status))
+        await release(cluster, 1, replicas=before, front=routes(pages))
+        old = cluster.running("shop_app")
+        output = await release(cluster, 2, code=1, replicas=after, front=routes(pages))
+        assert "of shop_nginx fails with the new task" in output
+        await cluster.settle()
+        assert set(old) <= set(cluster.running("shop_app"))
+
+
+@pytest.mark.parametrize("front", [NGINX, CADDY], ids=["nginx", "caddy"])
+@pytest.mark.parametrize("status", [500, REFUSES, HANGS])
+async def test_answers_of_added_replicas_do_not_count_for_broken_old_tasks(status, front):
+    def migrate(_):
+        asyncio.get_running_loop().call_later(0.5, set_status, cluster, status, "app:1")
+
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("nginx:1", front)
+        cluster.registry.push("app:2", Program(boot_s=1, on_start=migrate))
+        await release(cluster, 1, replicas=3, front=routes(2))
+        await release(cluster, 2, replicas=5, front=routes(2))
+        assert images(cluster) == ["app:2"] * 5
+
+
+@pytest.mark.xfail(strict=True, reason="without a trace, nothing tells whose error it is")
+async def test_the_old_tasks_stay_behind_a_front_that_drops_the_trace(monkeypatch):
+    monkeypatch.setattr(stand_ins._MarkedPackets, "take_receivers", lambda _: set())
+    async with shop(BROKEN) as cluster:
+        old = only_process(cluster, "shop_app")
+        await release(cluster, 2, code=1, replicas=2)
+        await cluster.settle()
+        assert old.is_running

@@ -20,6 +20,7 @@ from manager.acme.authority_protocol import Failure
 from tests.support.cluster.daemon_process import CURRENT, current_machine
 from tests.support.cluster.haproxy import HAProxy
 from tests.support.cluster.network import Listener, local_address, os_error, start_tls
+from tests.support.cluster.registry import HANGS
 from tests.support.cluster.shim import Process
 from worker.proxy.haproxy_control import HAProxyControl, HAProxyNotRunning
 
@@ -188,8 +189,12 @@ class _Exchange(asyncio.Protocol):
         request = data.decode("latin-1")
         host = re.search(r"\nHost: ([^\s:]+)", request)
         path = request.split()[1].partition("?")[0]
-        with contextlib.closing(self._transport), contextlib.suppress(ConnectionRefusedError):
+        with contextlib.ExitStack() as cleanup, contextlib.suppress(ConnectionRefusedError):
+            cleanup.callback(self._transport.close)
             response = self._answer(host[1] if host else "", path)
+            if response.status == HANGS:
+                cleanup.pop_all()
+                return
             mark = f"{routes.MARK}: {response.mark}\r\n" if response.mark else ""
             head = f"HTTP/1.1 {response.status} -\r\n{mark}Content-Length: 0\r\n\r\n"
             self._transport.write(head.encode())

@@ -15,6 +15,10 @@ from tests.support.registry import MANIFEST, TestImage, digest, layer
 if TYPE_CHECKING:
     from tests.support.cluster.shim import Process
 
+# Values of `Program.http_status` for a program behind a front
+REFUSES = 502  # it takes no connection, so no packet with a request goes to it
+HANGS = 599  # it gets the request, and never answers
+
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Program:

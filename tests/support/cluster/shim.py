@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from common.protocol.endpoint_table import OverlayEndpoint
 from tests.support.cluster.daemon_process import CURRENT, DaemonProcess
-from tests.support.cluster.registry import Program
+from tests.support.cluster.registry import REFUSES, Program
 from tests.support.fakes.memory_proposer import START
 from worker.engine.model.container import Container
 from worker.runtime import logfile
@@ -102,7 +102,9 @@ class Process:
             asked = [self.kept]
         elif self.watchers and asked:
             asked = [asked[next(self._turns) % len(asked)]]
-        self.receivers.update(asked)
+        if self.kept and self.kept.program.http_status == REFUSES:
+            self.kept = None
+        self.receivers.update(each for each in asked if each.program.http_status != REFUSES)
         return max((process.program.http_status for process in asked), default=502)
 
     def _upstreams(self) -> list["Process"]:
