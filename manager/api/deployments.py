@@ -413,7 +413,9 @@ class Deployments:
         self, tx: Tx, stack: str, request: RollbackRequest, *, is_automatic: bool = False
     ) -> _StartResult:
         """An automatic rollback asks nobody: the sender of the failed deployment has agreed."""
-        target = _rollback_target(tx, stack, request)
+        deployments = history.list_deployments(tx, stack)
+        staying = [step.name for step in deployments[0].left_out] if is_automatic else []
+        target = history.rollback_target(deployments, stack, request.to, staying)
         proposal = self._prepare_rollback(tx, target, request, is_automatic=is_automatic)
         review = losses.review_proposal(tx, proposal)
         if is_automatic:

@@ -74,7 +74,8 @@ def check_automatic_rollback(view: View, spec: StackSpec, number: int = 0) -> No
     `number` is that of the target; 0 stands for the last good deployment.
     """
     deployments = history.list_deployments(view, spec.name)
-    target = history.rollback_target(deployments, spec.name, number)
+    staying = [service.name for service in spec.left_out or ()]
+    target = history.rollback_target(deployments, spec.name, number, staying)
     skipped = [one for one in deployments[1:] if one.number > target.number]
     after = replace(spec, services=(*spec.services, *(spec.left_out or ())))
     for old in _Comparison(view, after, prune=True).state_left_by_rollback():

@@ -228,8 +228,13 @@ def _pins(deployment: Deployment) -> set[tuple[str, str | None]]:
     return {(line.name, line.text) for line in lines if line.is_pinned}
 
 
-def rollback_target(history: Sequence[Deployment], stack: str, number: int) -> Deployment:
-    """Return the deployment `number` for a rollback, or the last good one for 0. Raises Invalid."""
+def rollback_target(
+    history: Sequence[Deployment], stack: str, number: int, staying: Collection[str] = ()
+) -> Deployment:
+    """Return the deployment `number` for a rollback, or the last good one for 0. Raises Invalid.
+
+    `staying` are the services that the rollback leaves as they are.
+    """
     found = next((one for one in history if one.number == number), None)
     if found := found if number else last_successful(history):
         if not may_read_deployment(found, non_admin_caller()):
@@ -237,7 +242,8 @@ def rollback_target(history: Sequence[Deployment], stack: str, number: int) -> D
                 f"deployment {found.number} is from before the removal of stack {stack}; ask an "
                 "admin, or somebody who had deployed or removed the stack by then"
             )
-        if left := [step.name for step in found.steps if step.is_one_time and not step.is_ready]:
+        jobs = (step for step in found.steps if step.is_one_time and step.name not in staying)
+        if left := [step.name for step in jobs if not step.is_ready]:
             raise Invalid(
                 f"{left[0]} has not succeeded in deployment {found.number}, and a rollback would "
                 "not run it; deploy that version's files again instead"

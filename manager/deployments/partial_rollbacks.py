@@ -1,5 +1,6 @@
 """Limits the automatic rollback of a partial deployment to its own services. Does no I/O."""
 
+import itertools
 from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
@@ -63,9 +64,11 @@ def narrow(
     failed = replace(history[0], steps=carried_steps.returning_steps(history[0]))
     if not failed.left_out and not contents.unpack(failed).carried:
         return whole
-    own = {step.name for step in failed.steps}
+    working = _working_dependencies(view, failed, history[1:], whole)
+    # A stopped one needs a step, which starts it.
+    own = {step.name for step in failed.steps if step.starts or step.name not in working}
     present = contents.snapshot_stack(view, whole.name).services
-    shared = _shared_dependencies(failed, present, whole)
+    shared = own & (_shared_dependencies(failed, present, whole) | working)
     services = tuple(spec for spec in whole.services if spec.name in own - shared)
     files = _files_of(services)
     files.update((part.kind, part.name) for part in contents.unpack(failed).parts)
@@ -133,6 +136,28 @@ def _shared_dependencies(
     of_others = _needed_by((spec for spec in present if spec.name not in own), present)
     returning = {spec.name for spec in whole.services} - of_own
     return {step.name for step in failed.steps if not step.is_changed} & (of_others - returning)
+
+
+def _working_dependencies(
+    view: View, failed: Deployment, earlier: Sequence[Deployment], whole: StackSpec
+) -> set[str]:
+    """Return the dependencies that `failed` has found working, and what only they have brought.
+
+    The target may have an older release, which must not start on the data of the present one.
+    A job has no such data, and goes back with the code that it belongs to.
+    """
+    # A correction answers for the changes of the deployments that it has overtaken.
+    overtaken = itertools.takewhile(lambda past: past.state == OVERTAKEN, earlier)
+    applied = (step for past in overtaken for step in past.steps if not step.is_pending)
+    inherited = {step.name for step in applied if step.is_changed}
+    found = [step for step in failed.steps if not step.is_changed and step.name not in inherited]
+    own = {step.name for step in failed.steps}
+    asked = contents.unpack(failed).stack.services
+    needed = _needed_by((spec for spec in asked if spec.name in own), asked)
+    proven = {step.name for step in found if _is_proven(view, step)}
+    working = [spec for spec in asked if spec.name in needed & proven and not spec.mode.is_job]
+    brought = _needed_by(working, asked) - {spec.name for spec in whole.services}
+    return {spec.name for spec in working} | (brought & {step.name for step in found})
 
 
 def _needed_by(users: Iterable[ServiceSpec], present: Sequence[ServiceSpec]) -> set[str]:

@@ -248,3 +248,127 @@ async def test_an_automatic_rollback_revives_no_release_from_before_a_removal(cl
         cluster, "--rollback-on-failure shop web", file | {"web": {"image": "web:2"}}, code=1
     )
     assert list(services(cluster)) == ["shop_api"]
+
+
+def with_database(*, db, web, api):
+    level = {"environment": ["LEVEL=${LEVEL:-info}"]}
+    return {
+        "db": {"image": f"db:{db}", "volumes": ["data:/data"], **level},
+        "web": {"image": f"web:{web}", "depends_on": ["db"], **level},
+        "api": {"image": f"api:{api}"},
+    }
+
+
+async def release(cluster, arguments, file, code=1):
+    said = await deploy(cluster, arguments, file, code=code, volumes=["data"])
+    await asyncio.sleep(30)
+    return said
+
+
+async def fail_after_a_new_database(cluster, first_api=1):
+    for image in ("api:broken", "web:2", "web:3"):
+        cluster.registry.push(image, CRASHES)
+    first = with_database(db=1, web=1, api=first_api)
+    await release(cluster, "shop", first, code=int(first_api == "broken"))
+    await release(cluster, "shop", with_database(db=2, web=2, api=2))
+
+
+async def roll_web_back(cluster):
+    file = with_database(db=2, web=3, api=2)
+    return await release(cluster, "--rollback-on-failure shop web", file)
+
+
+@pytest.mark.parametrize("first_api", [1, "broken"])
+async def test_a_working_dependency_that_was_not_changed_keeps_its_release(cluster, first_api):
+    await fail_after_a_new_database(cluster, first_api)
+    database = only_process(cluster, "shop_db")
+    assert "Not rolled back: shop_api, shop_db." in await roll_web_back(cluster)
+    assert images(cluster) == ["api:2", "db:2", "web:1"]
+    assert database.is_running
+
+
+async def test_a_variable_does_not_take_back_the_dependency_that_a_rollback_has_kept(cluster):
+    await fail_after_a_new_database(cluster)
+    await roll_web_back(cluster)
+    await cluster.shoal("stack env set shop LEVEL=debug")
+    assert images(cluster) == ["api:2", "db:2", "web:1"]
+    assert only_process(cluster, "shop_db").env["LEVEL"] == "debug"
+
+
+async def test_a_stopped_dependency_starts_with_the_release_that_it_has(cluster):
+    await fail_after_a_new_database(cluster)
+    await cluster.shoal("stack stop shop")
+    await roll_web_back(cluster)
+    assert images(cluster) == ["db:2", "web:1"]
+
+
+@pytest.mark.xfail(strict=True, reason="a deployment that leaves nothing out goes back as a whole")
+async def test_a_working_dependency_keeps_its_release_in_a_stack_without_others(cluster):
+    for image in ("web:2", "web:3"):
+        cluster.registry.push(image, CRASHES)
+    for web, arguments in enumerate(("shop", "shop", "--rollback-on-failure shop web"), start=1):
+        file = with_database(db=min(web, 2), web=web, api=1)
+        del file["api"]
+        await release(cluster, arguments, file, code=int(web > 1))
+    assert images(cluster) == ["db:2", "web:1"]
+
+
+async def test_a_dependency_that_has_never_worked_goes_back(cluster):
+    for image in ("db:2", "web:2"):
+        cluster.registry.push(image, CRASHES)
+    await release(cluster, "shop", with_database(db=1, web=1, api=1), code=0)
+    await release(cluster, "shop", with_database(db=2, web=1, api=1))
+    await release(cluster, "--rollback-on-failure shop web", with_database(db=2, web=2, api=1))
+    assert images(cluster) == ["api:1", "db:1", "web:1"]
+
+
+async def test_a_correction_takes_back_the_dependency_that_it_has_taken_over(cluster):
+    cluster.registry.push("web:2", Program(is_healthy=False))
+    cluster.registry.push("web:3", CRASHES)
+    await release(cluster, "shop", with_database(db=1, web=1, api=1), code=0)
+    slow = with_database(db=2, web=2, api=1)
+    slow["web"]["healthcheck"] = {"test": ["CMD", "true"], "start_period": "5m"}
+    await release(cluster, "-d --rollback-on-failure shop web", slow, code=0)
+    assert only_process(cluster, "shop_db").image == "db:2"
+    await release(cluster, "--rollback-on-failure shop web", with_database(db=2, web=3, api=1))
+    assert images(cluster) == ["api:1", "db:1", "web:1"]
+
+
+async def test_a_migration_goes_back_with_its_code_and_a_kept_database_keeps_its_job(cluster):
+    def file(number, web):
+        done = {"condition": "service_completed_successfully"}
+        stack = with_database(db=number, web=web, api=1)
+        stack["migrate"] = {"image": f"migrate:{number}", "depends_on": ["db"]}
+        stack["web"]["depends_on"] = {"migrate": done}
+        if number == 2:
+            stack["init"] = {"image": "init:1"}
+            stack["db"]["depends_on"] = {"init": done}
+        return stack
+
+    for image in ("migrate:1", "migrate:2", "init:1"):
+        cluster.registry.push(image, JOB)
+    for image in ("web:2", "web:3"):
+        cluster.registry.push(image, CRASHES)
+    await release(cluster, "shop", file(1, web=1), code=0)
+    migration = services(cluster)["shop_migrate"].spec
+    await release(cluster, "shop", file(2, web=2))
+    await release(cluster, "--rollback-on-failure shop web", file(2, web=3))
+    assert images(cluster) == ["api:1", "db:2", "web:1"]
+    assert services(cluster)["shop_migrate"].spec == migration
+    assert "shop_init" in services(cluster)
+
+
+@pytest.mark.parametrize(("named", "returns"), [("web", True), ("web seed", False)])
+async def test_only_a_failed_job_that_would_go_back_prevents_the_rollback(cluster, named, returns):
+    cluster.registry.push("seed:1", Program(ports=(), exits_after_s=0.5, exit_code=1))
+    for image in ("web:2", "api:1"):
+        cluster.registry.push(image, CRASHES)
+    once = {"mode": "replicated-job", "restart_policy": {"condition": "none"}}
+    file = {"web": {"image": "web:1"}, "seed": {"image": "seed:1", "deploy": once}}
+    if not returns:
+        file["api"] = {"image": "api:1"}
+    await release(cluster, "shop", file)
+    file["web"] = {"image": "web:2"}
+    said = await release(cluster, f"--rollback-on-failure shop {named}", file)
+    assert ("shop_seed has not succeeded" not in said) == returns
+    assert ("web:1" in images(cluster)) == returns
