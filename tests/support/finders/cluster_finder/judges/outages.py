@@ -29,6 +29,8 @@ _FAILOVER_S = 17  # until the tasks of a node that fails have been replaced
 _DETECTION_S = 3
 _UNNOTICED_S = 1.7  # until a heartbeat is overdue, and a stop that was ordered before then shows
 _RESTART_S = 6
+_BARRIER_S = 10  # a stop waits at most so long for a node that hangs
+_VERDICT_S = 37  # until errors of a new task have failed its deployment, with `monitor`
 
 
 def findings(history: History) -> Iterator[Finding]:
@@ -102,6 +104,7 @@ def _of_service(history: History, spec: Spec, index: int, faults: list[Fault]) -
     outages = _outages(history, spec.service, end)
     outage_s = sum(until_s - from_s for from_s, until_s in outages)
     budget_s = _SLACK_S + sum(_cost_s(history, spec, end, fault, outages) for fault in faults)
+    budget_s += sum(_errors_s(history, spec, end, fault) for fault in faults)
     if outage_s > budget_s and history.commands_within(end.began_s, end.at_s):
         alone = _without_faults(history, index)
         if not alone.serving(spec.service, alone.ends[index].at_s):
@@ -156,6 +159,23 @@ def _cost_s(
     if _takes_spare_memory(history, spec, end, fault):
         return loss_s + _stop_first_s(history, spec, end, fault)
     return loss_s
+
+
+def _errors_s(history: History, spec: Spec, end: StepEnd, fault: Fault) -> float:
+    """Return for how much longer `fault` gives the visitors to a release that answers 500."""
+    runs = [run for run in history.runs_of(spec.service) if run.runs_within(end.began_s, end.at_s)]
+    broken = [run for run in runs if "500" in run.release and run.up_s < NEVER]
+    if not broken:
+        return 0
+    if fault.verb == "freeze":
+        # Its update lasts longer, and so does the time until the deployment can judge it.
+        since_s = max(min(run.up_s for run in broken), fault.began_s)
+        return _BARRIER_S * sum(since_s < run.signal_s < fault.ended_s for run in runs)
+    # The old task is gone, and the replica keeps the release, which has started on its files.
+    hit = [run for run in runs if run.machine == fault.target and run.runs_at(fault.began_s - 0.1)]
+    is_touched = has_local_data(spec) and any("500" in run.release for run in hit)
+    is_ended = fault.verb in ("power-off", "shut-down")
+    return _VERDICT_S + max(run.boot_s for run in runs) if is_touched and is_ended else 0
 
 
 def _takes_spare_memory(history: History, spec: Spec, end: StepEnd, fault: Fault) -> bool:
