@@ -249,7 +249,8 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> Cause:
         best = max(clean, key=lambda task: (task.status.state, task.created_at, task.id))
         is_tight = best.stops_first and not is_paused(context.service)
         makes_room = tight_updates.lacks_spare_node(context, best) and gate.has_other_replica(slot)
-        yields = stop_first or is_tight or makes_room
+        is_given_up = is_unassigned(best) and _has_only_attempts(context, slot, clean)
+        yields = stop_first or is_tight or makes_room or is_given_up
         replaces = best.status.state is TaskState.RUNNING or (
             yields and _is_prepared(context, best) and not gaps.is_out_of_turn(slot)
         )
@@ -272,6 +273,21 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> Cause:
             task_plan.set_desired_state(task, TaskState.SHUTDOWN)
         gaps.record(task_plan.slots()[slot.key])
     return held
+
+
+def _has_only_attempts(context: ServiceContext, slot: Slot, clean: list[Task]) -> bool:
+    """Whether the old tasks of `slot` have not come up, and lack the spec to go back to.
+
+    Start-first has nothing to protect there, and one that hangs would keep its room for good.
+    """
+    before = context.before
+    return all(
+        task.status.state < TaskState.RUNNING
+        and not task.leaving
+        and (before is None or is_outdated(before, task))
+        for task in slot.active
+        if task not in clean
+    )
 
 
 def _give_up_attempts(context: ServiceContext, task_plan: TaskPlan) -> None:
