@@ -85,8 +85,15 @@ def _judge_stop(history: History, run: Run, spec: Spec, at_s: float) -> Iterator
     gone = {fault.target for fault in faults if fault.verb == "shut-down"}
     together = (other for other in recent if abs(other.signal_s - run.signal_s) < _BATCH_S)
     batch = [other for other in together if other.machine not in gone]
-    if batch and motive in (UPDATE, GLOBAL_UPDATE):
+    if batch and motive in (UPDATE, GLOBAL_UPDATE) and not _seems_served(history, spec, at_s):
         yield Finding(BATCH, at_s, f"{listed([run, *batch])} stop, of {slots} replicas")
+
+
+def _seems_served(history: History, spec: Spec, at_s: float) -> bool:
+    """Whether a healthy replica answers with errors, which no route or front shows to Shoal."""
+    is_watched = spec.has_route or any(run.release == "nginx:1" for run in history.runs)
+    healthy = (run for run in history.runs_of(spec.service) if run.up_s <= at_s < run.signal_s)
+    return not is_watched and any("500" in run.release and run.runs_at(at_s) for run in healthy)
 
 
 def _starts_first(spec: Spec) -> bool:
