@@ -116,6 +116,12 @@ def _is_coming(run: Run, at_s: float) -> bool:
     return is_booting and run.signal_s > at_s + _BATCH_S
 
 
+def _has_home(history: History, run: Run, spec: Spec, at_s: float) -> bool:
+    """Whether nothing has shown Shoal yet that other nodes have the files of its bind mount."""
+    machines = {one.machine for one in history.runs_of(run.service) if one.started_s < at_s}
+    return spec.has_shared_files and spec.replicas == 1 and machines == {run.machine}
+
+
 def _motive(history: History, run: Run, spec: Spec, at_s: float) -> str:
     """Return the kind of finding that names why the replica was stopped, if that is a choice."""
     node = history.ends[history.step_at(at_s)].nodes.get(run.machine)
@@ -123,7 +129,8 @@ def _motive(history: History, run: Run, spec: Spec, at_s: float) -> str:
     is_named = any(run.machine in one.request.arguments for one in commands)
     if is_named or node is None or not node.is_active:
         # The task of a global service, or one with a volume, has nowhere to go.
-        return "" if spec.replicas is None or has_local_data(spec) else NODE_CHANGE
+        is_tied = has_local_data(spec) or _has_home(history, run, spec, at_s)
+        return "" if spec.replicas is None or is_tied else NODE_CHANGE
     before = history.spec(run.service, at_s - _SIGNAL_S)
     if before and (spec.replicas or 0) < (before.replicas or 0):
         return SCALING
