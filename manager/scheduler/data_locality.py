@@ -343,7 +343,7 @@ def _place_as_before(
     is_there = before.status.state.on_node or nodes.has_task(before.id)
     if not is_there or placement_blocker(view, before.node_id, task.spec):
         return None
-    if not _has_files(view, service, before):
+    if not (task.resumes or _has_files(view, service, before)):
         return None
     # A spare node has no files, and waiting costs little while the task before this one serves.
     if before.desired_state.to_run and sharing.service_policy(view, service) == HOME:
