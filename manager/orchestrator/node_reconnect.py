@@ -48,7 +48,9 @@ def keep_unreplaced_tasks(tx: Tx, node: Node) -> None:
         and task.status.state in (TaskState.STARTING, TaskState.RUNNING)
         and task.updated_at >= since  # otherwise, the node may have been told to stop it
     ]
-    for task in sorted(lost, key=lambda task: (_has_mounts(task), by_age(task)), reverse=True):
+    # A slot keeps one task: rather the one that has served than an update's attempt beside it.
+    lost.sort(key=lambda task: (_has_mounts(task), task.status.state, by_age(task)), reverse=True)
+    for task in lost:
         if tx.is_full:
             return
         service = tx.get(Service, task.service_id)
