@@ -79,11 +79,18 @@ def check(parser: Parser, data: bytes) -> None:
                 parser.read(given)
             return
         most = parser.steps + parser.steps_per_byte * len(data)
-        tracemalloc.start()
-        with steps(most), contextlib.suppress(*parser.errors):
-            parser.read(given)
-        peak = tracemalloc.get_traced_memory()[1]
-        assert peak < parser.memory + 1000 * len(data), f"{len(data)} bytes took {peak}"
+        allowed = parser.memory + 1000 * len(data)
+        # Python's own tables, as that of interned strings, grow by megabytes in whichever call
+        # fills them. What the input itself needs, it needs in each call.
+        for _ in range(2):
+            tracemalloc.stop()
+            tracemalloc.start()
+            with steps(most), contextlib.suppress(*parser.errors):
+                parser.read(given)
+            peak = tracemalloc.get_traced_memory()[1]
+            if peak < allowed:
+                break
+        assert peak < allowed, f"{len(data)} bytes took {peak}"
     finally:
         tracemalloc.stop()
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
