@@ -41,6 +41,7 @@ class HistoryRecorder:
         self._keyring = keyring
         self._entries: tuple[TimelineEntry, ...] = ()  # the timeline entries in the file
         self._version = 0  # version of the store up to which the timeline is complete
+        self._watcher: Watcher | None = None  # while `run` runs
 
     async def load(self) -> None:
         """Load the saved timeline, if any.
@@ -59,12 +60,32 @@ class HistoryRecorder:
         """
         with self._store.watch(since=self._version or self._store.version, kinds=KINDS) as watcher:
             self._store.disable_watch_history()
+            self._watcher = watcher
             try:
                 while True:
                     await self._record(watcher)
                     await self._save()
             finally:
+                self._watcher = None
                 await self._save()
+
+    def catch_up(self) -> None:
+        """Add the changes that are committed by now to `timeline`.
+
+        `run` does this only after a pause, and not during a save. A client that has learned of a
+        change must find its events, because it may have no reason to ask again.
+        """
+        if self._watcher is None:
+            return
+        self._version = self._store.version
+        try:
+            for event in self._watcher.take_events():
+                self.timeline.record_event(event)
+        except WatchLagged:
+            log.info(
+                "the timeline of the cluster is incomplete, because this manager was too slow, "
+                "or not running for a while"
+            )
 
     async def _record(self, watcher: Watcher) -> None:
         """Add committed changes to the timeline, until it is time to save it."""
@@ -73,15 +94,7 @@ class HistoryRecorder:
         while (left_s := save_at - loop.time()) > 0:
             await watcher.wait(left_s)
             await asyncio.sleep(PAUSE_S)
-            self._version = self._store.version
-            try:
-                for event in watcher.take_events():
-                    self.timeline.record_event(event)
-            except WatchLagged:
-                log.info(
-                    "the timeline of the cluster is incomplete, because this manager was too slow, "
-                    "or not running for a while"
-                )
+            self.catch_up()
         self.timeline.drop_expired(self._clock.now())
 
     async def _save(self) -> None:

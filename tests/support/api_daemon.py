@@ -116,7 +116,7 @@ def manager_on(store: Any, ids: IdGenerator) -> Any:
         ),
         node_id="n1",
         raft=SimpleNamespace(status=LEADING, write_latency=Histogram()),
-        history=SimpleNamespace(timeline=Timeline()),
+        history=SimpleNamespace(timeline=Timeline(), catch_up=lambda: None),
         resource_usage=_no_usage,
         port_faults=[],
         resource_reports={},

@@ -280,6 +280,7 @@ def _snapshot(manager: "Manager", clock: Clock) -> "ClusterSnapshot":
 
 def _timeline(manager: "Manager") -> "list[TimelineEntry]":
     """Return the entries about nodes, and about the services and stacks that the caller sees."""
+    manager.history.catch_up()
     caller, view = non_admin_caller(), manager.store.view()
     return [
         entry

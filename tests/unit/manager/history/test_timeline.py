@@ -203,6 +203,21 @@ async def test_the_timeline_is_kept_over_a_restart(store, tmp_path: Path):
     assert [entry.name for entry in second.timeline] == ["first-machine", "m2"]
 
 
+async def test_a_failure_counts_once_if_a_reader_has_caught_up_before_a_restart(store, tmp_path):
+    keys = Keyring(tmp_path / "keyring")
+    await put(store, build.cluster())
+    for number in (1, 2):
+        recorder = HistoryRecorder(
+            store=store, clock=LoopClock(), path=tmp_path / "timeline", keyring=keys
+        )
+        recorder.catch_up()  # a request can come before the recorder runs
+        async with running(recorder):
+            task = build.task(build.service("web"), id=f"t{number}", state=TaskState.FAILED)
+            await put(store, task)
+            recorder.catch_up()
+            assert [entry.count for entry in recorder.timeline] == [number]
+
+
 async def test_a_failed_save_of_the_timeline_is_repeated(
     store, tmp_path: Path, monkeypatch, caplog
 ):

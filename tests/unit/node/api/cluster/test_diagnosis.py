@@ -18,6 +18,8 @@ from common.protocol.problem import HttpsProblem
 from common.protocol.usage_history import RouteTraffic
 from manager.alerts.notifier import Notifier
 from manager.alerts.webhook import DeliveryResult
+from manager.history.recorder import HistoryRecorder
+from manager.raft.keyring import Keyring
 from manager.routes import proxy_service
 from manager.routes.traffic_history import STEP
 from node.api.app import make_app
@@ -96,6 +98,32 @@ async def test_recent_events_are_listed_for_the_cluster_or_for_a_service(daemon)
         [entry] = await (await client.get("/shoal/history")).json()
         assert (entry["Name"], entry["Text"]) == ("db", "created with image web:1")
         assert await (await client.get("/shoal/history?service=web")).json() == []
+
+
+async def test_the_events_of_a_change_are_there_when_the_live_view_announces_it(
+    daemon, monkeypatch, tmp_path
+):
+    """The console asks once for each announcement, and a failed update may be the last change."""
+    monkeypatch.setattr("manager.history.recorder.PAUSE_S", 3600)
+    manager = daemon.manager
+    manager.history = HistoryRecorder(
+        store=manager.store,
+        clock=daemon.clock,
+        path=tmp_path / "timeline",
+        keyring=Keyring(tmp_path / "keyring"),
+    )
+    async with TestClient(TestServer(make_app(daemon))) as client, asyncio.TaskGroup() as group:
+        recording = group.create_task(manager.history.run())
+        stream = (await client.get("/shoal/watch")).content
+        await stream.readline()
+        web = manager.api.services.get("web")
+        crash = TaskStatus(state=TaskState.FAILED, err="no such file", timestamp=LoopClock().now())
+        await manager.store.update(lambda tx: tx.put(build.task(web, node="web", status=crash)))
+        assert msgspec.json.decode(await stream.readline())["Services"][0]["Name"] == "web"
+        events = await (await client.get("/shoal/history?service=web")).json()
+        assert [one["Text"] for one in events] == ["a task failed: no such file"]
+        assert (await (await client.get("/shoal/diagnosis/web")).json())["Events"] == events
+        recording.cancel()
 
 
 async def test_the_live_view_has_what_visits_find_and_says_when_it_does_not_know_yet(
