@@ -427,9 +427,10 @@ class Deployments:
         if not is_automatic:
             losses.check_accepted(review.losses(started.wanted), request.accepted_losses)
         elif stopped := review.stopped_starts(started.wanted):
+            way = history.way_back(target, is_named=bool(request.to))
             raise Conflict(
                 f"that would stop {stopped[0].service_annotations.name}, which may be setting up "
-                f"its data; to go back anyway: {history.rollback_command(stack, request.to)}"
+                f"its data; to go back anyway: {way}"
             )
         return started
 
@@ -589,6 +590,7 @@ class Deployments:
             began_at=request.began_at,
             unnumbered=unnumbered,
             keep_scale=keep_scale,
+            is_partial=spec.left_out is not None,
         )
         carried, desired = carried_steps.carry_on(tx, wanted, earlier, spec, desired)
         desired = reserved_names.with_callers_limits(desired, carried, parts)

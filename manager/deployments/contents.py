@@ -48,6 +48,8 @@ class DeploymentContents(Model, frozen=True, kw_only=True):
     # The services without a number of replicas in the file, and those that keep their current one
     unnumbered: tuple[str, ...] | None = None
     keep_scale: tuple[str, ...] = ()
+    # It has named its services, which may be all. An older leader may drop this, and ignores it.
+    is_partial: bool = False
     # By the names of the steps that it has taken over; see `carried_steps.py`
     carried: dict[str, Sender] = msgspec.field(default_factory=dict)
     at_removal: StackSpec | None = None  # set if the stack was removed after this deployment

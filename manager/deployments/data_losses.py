@@ -82,7 +82,7 @@ def check_automatic_rollback(view: View, spec: StackSpec, number: int = 0) -> No
         if any(_has_served_with(deployment, old) for deployment in skipped):
             raise Conflict(
                 f"{old.service} would go on without its data in volume {old.record}; to go back "
-                f"anyway: {history.rollback_command(spec.name, number)}"
+                f"anyway: {history.way_back(target, is_named=bool(number))}"
             )
 
 

@@ -242,8 +242,7 @@ def rollback_target(
                 f"deployment {found.number} is from before the removal of stack {stack}; ask an "
                 "admin, or somebody who had deployed or removed the stack by then"
             )
-        jobs = (step for step in found.steps if step.is_one_time and step.name not in staying)
-        if left := [step.name for step in jobs if not step.is_ready]:
+        if left := [name for name in _unfinished_jobs(found) if name not in staying]:
             raise Invalid(
                 f"{left[0]} has not succeeded in deployment {found.number}, and a rollback would "
                 "not run it; deploy that version's files again instead"
@@ -256,10 +255,19 @@ def rollback_target(
     raise Invalid(f"stack {stack} has no {what}; kept: {kept}; see: shoal stack history {stack}")
 
 
-def rollback_command(stack: str, number: int) -> str:
-    """Return the command that goes to `rollback_target` of `number`."""
-    option = f"--to {number} " if number else ""
-    return f"shoal stack rollback {option}{stack}"
+def _unfinished_jobs(deployment: Deployment) -> list[str]:
+    return [step.name for step in deployment.steps if step.is_one_time and not step.is_ready]
+
+
+def way_back(target: Deployment, *, is_named: bool) -> str:
+    """Return how a user gets to the `target` of an automatic rollback.
+
+    That one may leave a failed job out, for which a rollback of the whole stack is refused.
+    """
+    if _unfinished_jobs(target):
+        return f"deploy the files of deployment {target.number} again"
+    option = f"--to {target.number} " if is_named else ""
+    return f"shoal stack rollback {option}{target.stack}"
 
 
 def successful_deployments(history: Sequence[Deployment]) -> list[Deployment]:

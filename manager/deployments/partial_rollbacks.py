@@ -14,7 +14,7 @@ from manager.deployments import carried_steps, contents
 from manager.deployments.history import last_successful, sets_variables
 from manager.orchestrator.dependencies import dependency_names
 from manager.queries.stacks import stack_objects
-from manager.specs import revisions
+from manager.specs import local_volumes, revisions
 from manager.store.view import View
 
 
@@ -24,7 +24,7 @@ def target_among_failures(view: View, history: Sequence[Deployment]) -> int:
     Return 0 for the usual target. The newest deployment of `history` is the one to undo.
     """
     failed, *earlier = history
-    if not failed.left_out:
+    if not _is_partial(failed):
         return 0
     returning = carried_steps.returning_steps(failed)
     lacking = {step.name for step in returning if step.is_changed}
@@ -36,6 +36,11 @@ def target_among_failures(view: View, history: Sequence[Deployment]) -> int:
         past for past in earlier if any(_is_long_running(step, lacking) for step in past.steps)
     )
     return next((past.number for past in with_them if _has_worked_for(view, past, names)), 0)
+
+
+def _is_partial(deployment: Deployment) -> bool:
+    # Those of release 0.8.0 have no mark.
+    return contents.unpack(deployment).is_partial or bool(deployment.left_out)
 
 
 def _is_long_running(step: DeploymentStep, names: Collection[str]) -> bool:
@@ -62,9 +67,9 @@ def narrow(
 ) -> StackSpec:
     """Return the part of the rollback `whole` that undoes the newest deployment of `history`."""
     failed = replace(history[0], steps=carried_steps.returning_steps(history[0]))
-    if not failed.left_out and not contents.unpack(failed).carried:
+    if not _is_partial(failed):
         return whole
-    working = _working_dependencies(view, failed, history[1:], whole)
+    working = _working_services(view, failed, history[1:], whole)
     # A stopped one needs a step, which starts it.
     own = {step.name for step in failed.steps if step.starts or step.name not in working}
     present = contents.snapshot_stack(view, whole.name).services
@@ -138,13 +143,13 @@ def _shared_dependencies(
     return {step.name for step in failed.steps if not step.is_changed} & (of_others - returning)
 
 
-def _working_dependencies(
+def _working_services(
     view: View, failed: Deployment, earlier: Sequence[Deployment], whole: StackSpec
 ) -> set[str]:
-    """Return the dependencies that `failed` has found working, and what only they have brought.
+    """Return the services with data that `failed` has found working, and what only they brought.
 
     The target may have an older release, which must not start on the data of the present one.
-    A job has no such data, and goes back with the code that it belongs to.
+    Any dependency may have data. A job has none, and goes back with the code that it belongs to.
     """
     # A correction answers for the changes of the deployments that it has overtaken.
     overtaken = itertools.takewhile(lambda past: past.state == OVERTAKEN, earlier)
@@ -155,9 +160,21 @@ def _working_dependencies(
     asked = contents.unpack(failed).stack.services
     needed = _needed_by((spec for spec in asked if spec.name in own), asked)
     proven = {step.name for step in found if _is_proven(view, step)}
-    working = [spec for spec in asked if spec.name in needed & proven and not spec.mode.is_job]
+    kept = proven & (needed | _blameless_with_data(view, failed, proven))
+    working = [spec for spec in asked if spec.name in kept and not spec.mode.is_job]
     brought = _needed_by(working, asked) - {spec.name for spec in whole.services}
     return {spec.name for spec in working} | (brought & {step.name for step in found})
+
+
+def _blameless_with_data(view: View, failed: Deployment, proven: set[str]) -> set[str]:
+    """Return the services of `failed` that have data, if another one can be to blame."""
+    own = {step.name for step in failed.steps}
+    services = [each for step in failed.steps if (each := view.get(Service, step.service_id))]
+    stateful = {each.spec.name for each in services if local_volumes.is_stateful(each)}
+    writing = {each.spec.name for each in services if local_volumes.writes_data(each)}
+    # No proof covers pages or later crashes, so an app with uploads can be to blame after all.
+    suspects = (own - proven) or (own - stateful) or own
+    return (stateful | writing) - suspects
 
 
 def _needed_by(users: Iterable[ServiceSpec], present: Sequence[ServiceSpec]) -> set[str]:

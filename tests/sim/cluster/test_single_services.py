@@ -190,6 +190,7 @@ async def test_the_rollback_of_one_service_undoes_nothing_else(cluster):
 
 
 CRASHES = Program(exits_after_s=0.5, exit_code=1)
+STATEFUL = {"deploy": {"labels": {"shoal.stateful": "on"}}}
 
 
 @pytest.mark.parametrize("attempts_without_rollback", [0, 1])
@@ -302,15 +303,73 @@ async def test_a_stopped_dependency_starts_with_the_release_that_it_has(cluster)
     assert images(cluster) == ["db:2", "web:1"]
 
 
-@pytest.mark.xfail(strict=True, reason="a deployment that leaves nothing out goes back as a whole")
-async def test_a_working_dependency_keeps_its_release_in_a_stack_without_others(cluster):
+async def fail_without_others(cluster, arguments):
     for image in ("web:2", "web:3"):
         cluster.registry.push(image, CRASHES)
-    for web, arguments in enumerate(("shop", "shop", "--rollback-on-failure shop web"), start=1):
+    for web, words in enumerate(("shop", "shop", f"--rollback-on-failure {arguments}"), start=1):
         file = with_database(db=min(web, 2), web=web, api=1)
         del file["api"]
-        await release(cluster, arguments, file, code=int(web > 1))
+        said = await release(cluster, words, file, code=int(web > 1))
+    return said
+
+
+async def test_a_working_dependency_keeps_its_release_in_a_stack_without_others(cluster):
+    assert "Not rolled back: shop_db." in await fail_without_others(cluster, "shop web")
     assert images(cluster) == ["db:2", "web:1"]
+    await cluster.shoal("stack env set shop LEVEL=debug")
+    assert images(cluster) == ["db:2", "web:1"]
+
+
+async def test_a_deployment_that_names_no_service_goes_back_as_a_whole(cluster):
+    await fail_without_others(cluster, "shop")
+    assert images(cluster) == ["db:1", "web:1"]
+
+
+async def test_the_rollback_of_one_service_starts_no_other_of_a_removed_stack(cluster):
+    cluster.registry.push("web:2", CRASHES)
+    await release(cluster, "shop", with_database(db=1, web=1, api=1), code=0)
+    await cluster.shoal("stack rm shop")
+    await release(cluster, "--rollback-on-failure shop web", with_database(db=1, web=2, api=1))
+    assert images(cluster) == ["db:1", "web:1"]
+
+
+@pytest.mark.parametrize("web", [2, 3], ids=["repeated", "changed"])
+async def test_a_named_service_that_was_not_changed_keeps_its_release_if_it_has_data(cluster, web):
+    def file(**releases):
+        stack = with_database(**releases)
+        del stack["web"]["depends_on"]
+        return stack | {"other": {"image": "other:1"}}
+
+    for image in ("web:2", "web:3"):
+        cluster.registry.push(image, CRASHES)
+    await release(cluster, "shop", file(db=1, web=1, api=1), code=0)
+    await release(cluster, "shop", file(db=2, web=2, api=2))
+    said = await release(
+        cluster, "--rollback-on-failure shop web db api", file(db=2, web=web, api=2)
+    )
+    assert images(cluster) == ["api:1", "db:2", "other:1", "web:1"]
+    assert "Not rolled back: shop_db." in said
+
+
+async def test_an_app_with_uploads_goes_back_if_only_it_can_be_to_blame(cluster):
+    def file(number):
+        db = {"image": f"db:{number}", **STATEFUL}
+        web = {"image": f"web:{number}", "volumes": ["data:/uploads"]}
+        return {"db": db, "web": web, "api": {"image": f"api:{number}"}}
+
+    cluster.registry.push("api:2", CRASHES)
+    await release(cluster, "shop", file(1), code=0)
+    await release(cluster, "shop", file(2))
+
+    def crash(process):
+        if process.image == "web:2":
+            process.program = CRASHES
+
+    cluster.on_start = crash
+    only_process(cluster, "shop_web").exit(1)
+    await asyncio.sleep(30)
+    await release(cluster, "--rollback-on-failure shop web db", file(2))
+    assert {"db:2", "web:1"} <= set(images(cluster))
 
 
 async def test_a_dependency_that_has_never_worked_goes_back(cluster):
@@ -372,3 +431,29 @@ async def test_only_a_failed_job_that_would_go_back_prevents_the_rollback(cluste
     said = await release(cluster, f"--rollback-on-failure shop {named}", file)
     assert ("shop_seed has not succeeded" not in said) == returns
     assert ("web:1" in images(cluster)) == returns
+
+
+@pytest.mark.parametrize("is_job", [True, False])
+async def test_a_refused_automatic_rollback_advises_no_command_that_is_refused(cluster, is_job):
+    cluster.registry.push("seed:1", Program(ports=(), exits_after_s=0.5, exit_code=1))
+    cluster.registry.push("db:2", Program(is_healthy=False))
+    once = {"mode": "replicated-job", "restart_policy": {"condition": "none"}}
+    file = with_database(db=1, web=1, api=1)
+    file["db"] |= STATEFUL
+    file["seed"] = {"image": "seed:1", "deploy": once if is_job else {}}
+    await release(cluster, "shop", file)
+    file["db"] |= {"image": "db:2", "healthcheck": {"test": ["CMD", "true"]}}
+    said = await release(cluster, "--rollback-on-failure shop db", file)
+    assert "may be setting up its data" in said
+    if is_job:
+        assert "shop_seed has not succeeded" in await output_of(
+            cluster, "stack rollback --to 1 shop", code=1
+        )
+        assert "to go back anyway: deploy the files of deployment 1 again" in said
+        file["db"] = with_database(db=1, web=1, api=1)["db"] | STATEFUL
+        await release(cluster, "--accept-losses shop db", file, code=0)
+    else:
+        assert "to go back anyway: shoal stack rollback --to 1 shop" in said
+        await cluster.shoal("stack rollback --accept-losses --detach --to 1 shop")
+        await asyncio.sleep(30)
+    assert only_process(cluster, "shop_db").image == "db:1"

@@ -127,7 +127,7 @@ LEFT_OUT = {
         Deployment.failed_at Deployment.error Deployment.failed_task DeploymentContents.stack
         Deployment.left_out DeploymentContents.parts DeploymentContents.author
         Deployment.readers DeploymentContents.at_removal DeploymentContents.image_env_at_removal
-        DeploymentContents.carried DeploymentContents.began_at""",
+        DeploymentContents.carried DeploymentContents.began_at DeploymentContents.is_partial""",
     "it is about a volume's copies, which outlive the stack: see `volume homes`": """
         VolumeRecord.copies VolumeRecord.key VolumeRecord.generation VolumeRecord.latest
         VolumeRecord.is_shared VolumeRecord.together VolumeRecord.moved_from VolumeRecord.owner""",
