@@ -36,7 +36,7 @@ def keep_unreplaced_tasks(tx: Tx, node: Node) -> None:
     """Take back the stop of each task on `node` whose successor does not run, and remove that.
 
     `node` is the node as it was while it was down. Tasks that do not fit into the transaction are
-    replaced; those with mounts come first, because a restart costs them most.
+    replaced; running ones with mounts come first, because a restart costs them most.
     """
     since = node.status.down_since
     if since is None or node.spec.availability is Availability.DRAIN:
@@ -49,7 +49,7 @@ def keep_unreplaced_tasks(tx: Tx, node: Node) -> None:
         and task.updated_at >= since  # otherwise, the node may have been told to stop it
     ]
     # A slot keeps one task: rather the one that has served than an update's attempt beside it.
-    lost.sort(key=lambda task: (_has_mounts(task), task.status.state, by_age(task)), reverse=True)
+    lost.sort(key=lambda task: (task.status.state, _has_mounts(task), by_age(task)), reverse=True)
     for task in lost:
         if tx.is_full:
             return
