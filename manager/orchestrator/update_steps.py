@@ -271,14 +271,18 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> Cause:
             surplus = clean
         for task in surplus:
             task_plan.set_desired_state(task, TaskState.SHUTDOWN)
-        gaps.record(task_plan.slots()[slot.key])
+        left = task_plan.slots()[slot.key]
+        if is_given_up and replaces and not stop_first and left.active == [best]:
+            # The old task might have come up, so a failure of the new one has to go back.
+            task_plan.put(replace(best, stops_first=True))
+        gaps.record(left)
     return held
 
 
 def _has_only_attempts(context: ServiceContext, slot: Slot, clean: list[Task]) -> bool:
-    """Whether the old tasks of `slot` have not come up, and lack the spec to go back to.
+    """Whether no old task of `slot` has come up, or has the spec that a rollback would bring back.
 
-    Start-first has nothing to protect there, and one that hangs would keep its room for good.
+    Then start-first protects nothing, and a task that hangs would keep its room for good.
     """
     before = context.before
     return all(
