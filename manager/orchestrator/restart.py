@@ -95,8 +95,9 @@ def _fall_back(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> bool
     for task in slot.active:
         if task not in live:
             task_plan.set_desired_state(task, TaskState.SHUTDOWN)
-    if old and _is_over(old[0]):
-        _retry(before, task_plan, slot, old[0])
+    replaced = old[0] if old else _last_exit(slot)
+    if replaced and _is_over(replaced):
+        _retry(before, task_plan, slot, replaced)
     else:
         fill_slot(before, task_plan, slot.key, slot)
     return True
@@ -121,10 +122,15 @@ def _is_stuck(context: ServiceContext, slot: Slot) -> bool:
         return False
     if _needs(context.service.spec) == _needs(context.before.service.spec):
         return False
-    others = [other for other in slot.tasks if other is not task]
-    if any(map(has_exited, others[-1:])):
-        return False  # the restart policy has decided
+    ended = _last_exit(slot)
+    if ended and not may_restart(context.before, slot, ended, context.now):
+        return False
     return context_for_slot(context, slot, None) is context.before
+
+
+def _last_exit(slot: Slot) -> Task | None:
+    """Return the youngest task of `slot` that need not run, if it has ended by itself."""
+    return next(filter(has_exited, _leftovers(slot)[-1:]), None)
 
 
 def _needs(spec: ServiceSpec) -> tuple[object, ...]:
