@@ -175,7 +175,7 @@ class Player:
             case "write" | "crash", name, *_ if not self._processes(name):
                 return 1  # as `service exec` would
             case "write", name, path, text:
-                process = self._processes(name)[0]
+                process = max(self._processes(name), key=_works)  # only that one gets requests
                 process.write(path, text)
                 self.on_write(process, path, text)
                 self.observer.watch(process.service, path)
@@ -255,6 +255,10 @@ class Player:
 
 def _is_in_transition(process: Process) -> bool:
     return not process.is_up and process.program.exits_after_s is None
+
+
+def _works(process: Process) -> bool:
+    return process.is_up and process.program.is_healthy
 
 
 async def _change_machine(action: Action, machine: Machine) -> None:
