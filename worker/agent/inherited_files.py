@@ -141,8 +141,7 @@ async def note_serving(engine: "Engine", container: Container) -> None:
     """Let all that `container` writes to its kept volumes count. Failures are only logged."""
     for point in anonymous_points(container):
         try:
-            if not point.anonymous:
-                await engine.kept_volumes.note_serving(container, point)
+            await engine.kept_volumes.note_serving(container, point)
         except ShoalError as error:
             log.warning("container %s: %s", container.name, error)
 

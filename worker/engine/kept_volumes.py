@@ -53,6 +53,7 @@ class KeptVolumes:
         self._checked: dict[str, dict[str, set[int]]] = {}
         # `prepare` adds the container's id and the volume's name here before the container starts.
         self._starting: set[tuple[str, str]] = set()
+        self._served: set[str] = set()  # ids of containers, from `note_serving` until `after_end`
 
     async def is_written(self, container: Container, point: MountPoint) -> bool:
         """Say whether a task has written to the volume. Unknown counts as written."""
@@ -100,11 +101,12 @@ class KeptVolumes:
         await run_in_thread_shielded(files.note_mount_points, targets)
 
     async def note_serving(self, container: Container, point: MountPoint) -> None:
-        """Let what `container` has written beside an older task count. Raises ShoalError."""
+        """Let what `container` has written beside another task count. Raises ShoalError."""
+        self._served.add(container.id)
         if self._is_plain(point):
             async with self._open(point):
-                split = self._split(point)
-                await run_in_thread_shielded(split.note_serving, container.id)
+                running = {user.id for user in self._active_users(point)}
+                await run_in_thread_shielded(self._split(point).note_serving, container.id, running)
 
     async def edited_files(self, point: MountPoint, *, only_conflicts: bool) -> list[str]:
         """Return the image's text files that stay as a task has changed them. Raises ShoalError."""
@@ -134,10 +136,13 @@ class KeptVolumes:
     ) -> None:
         """Leave the volume to `running`, which has it at the same path. Raises ShoalError."""
         self._starting.discard((container.id, point.name))
+        self._served.discard(container.id)
         if not self._is_plain(point):
             return
         async with self._open(point) as files:
-            if running is not None and self._active_users(point)[-1:] == [running]:
+            if running is None or self._active_users(point)[-1:] != [running]:
+                return
+            if running.id not in await run_in_thread_shielded(self._split(point).owners):
                 await self._update(files, running, point)
 
     async def hides_image(self, container: Container, point: MountPoint) -> bool:
@@ -265,8 +270,10 @@ class KeptVolumes:
         # This also records the mount points of a volume from before 0.8.0.
         earlier = _targets_within(self._users(point), point.name)
         await run_in_thread_shielded(files.drop_mount_points, earlier, mounted)
-        split = partial(self._split(point).split, is_untried=is_successor)
-        await run_in_thread_shielded(split, image, [user.id for user in running])
+        owners = [user.id for user in running]
+        have_served = not self._served.isdisjoint(owners)
+        split = partial(self._split(point).split, is_untried=is_successor, have_served=have_served)
+        await run_in_thread_shielded(split, image, owners)
         return await run_in_thread_shielded(ImageFiles, self._volumes.path(point.name))
 
     async def _update(self, files: ImageFiles, container: Container, point: MountPoint) -> None:

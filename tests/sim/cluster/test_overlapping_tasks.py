@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from tests.sim.cluster.steps import crash, deploy
+from tests.sim.cluster.steps import change_program, crash, deploy, placing_on
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import only_process
 from tests.support.cluster.registry import Program
@@ -319,3 +319,93 @@ async def test_why_shows_how_to_read_what_was_set_aside(monkeypatch):
         # Simulated containers cannot be attached to.
         await cluster.shoal(advice.replace("run", "run --detach", 1))
         assert sorted(path.name for path in seen) == ["orders", "page"]
+
+
+@contextlib.asynccontextmanager
+async def beside_an_older_attempt(event):
+    """Yield the task that serves, and an attempt of its update that was on its node before it."""
+
+    def load(process):
+        is_saved = process.path("/data/orders").exists()
+        process.orders = process.read("/data/orders") if is_saved else ""
+
+    def has_come(process):
+        is_beside = process.machine is attempt.machine and process.is_up
+        return is_beside and process.started_s > attempt.started_s
+
+    async with simulated_cluster(workers=1) as cluster:
+        for number in "123":
+            program = Program(boot_s=2, stop_s=3, is_healthy=number != "2", on_start=load)
+            files = {"/data/page": number}
+            cluster.registry.push(f"shop:{number}", program, volumes=("/data",), files=files)
+        check = {"test": "true", "interval": "1s", "start_period": "9m"}
+        service = {"image": "shop:1", "healthcheck": check, "deploy": {"labels": ROUTE}}
+        async with placing_on(cluster, "m1" if event == "crash" else "w1"):
+            await deploy(cluster, "s", {"app": service})
+        first = app(cluster)
+        async with placing_on(cluster, "m1"):
+            await cluster.shoal("service update -d --image shop:2 s_app")
+            await cluster.until(lambda: len(cluster.running("s_app")) == 2)
+            [attempt] = (one for one in cluster.running("s_app") if one is not first)
+            if event == "crash":
+                first.exit(1)
+            elif event == "drain":
+                await cluster.shoal("node drain w1")
+            else:
+                cluster["w1"].power_off()
+            await cluster.until(lambda: any(map(has_come, cluster.running("s_app"))), 120)
+            await asyncio.sleep(15)
+            [serving] = (one for one in cluster.running("s_app") if one is not attempt)
+            yield cluster, serving, attempt
+
+
+@pytest.mark.parametrize("event", ["crash", "drain", "node loss"])
+async def test_an_attempt_that_was_there_first_neither_stops_nor_feeds_the_task_that_serves(event):
+    async with beside_an_older_attempt(event) as (cluster, serving, attempt):
+        attempt.write("/data/orders", "broken")
+        await asyncio.sleep(15)
+        assert serving.is_up
+        await cluster.shoal("service rollback s_app")
+        await asyncio.sleep(15)
+        assert app(cluster) is serving
+        assert serving.read("/data/page") == "1"
+        assert not serving.path("/data/orders").exists()
+        assert copies(cluster, "orders") == {".failed-release": "broken"}
+
+
+@pytest.mark.parametrize("is_daemon_restarted", [False, True])
+async def test_a_slow_attempt_that_was_there_first_restarts_on_the_last_writes(is_daemon_restarted):
+    async with beside_an_older_attempt("crash") as (cluster, serving, attempt):
+        if is_daemon_restarted:
+            cluster["m1"].kill_daemon()
+            await cluster["m1"].start()
+            await asyncio.sleep(15)
+        change_program(attempt, is_healthy=True)
+        await cluster.until(lambda: serving.is_stopping)
+        serving.write("/data/orders", "first")
+        await asyncio.sleep(15)
+        assert (app(cluster).orders, app(cluster).read("/data/page")) == ("first", "2")
+
+
+async def test_an_attempt_that_was_there_first_restarts_on_the_first_write():
+    async with beside_an_older_attempt("crash") as (cluster, serving, _):
+        serving.write("/data/orders", "first")
+        await asyncio.sleep(15)
+        assert (app(cluster).orders, app(cluster).read("/data/page")) == ("first", "2")
+
+
+async def test_an_attempt_that_was_there_first_keeps_its_files_when_an_ended_task_is_removed():
+    async with beside_an_older_attempt("crash") as (cluster, serving, attempt):
+        await cluster.shoal("swarm update --task-history-limit 1")
+        await asyncio.sleep(15)
+        assert (serving.read("/data/page"), attempt.read("/data/page")) == ("1", "2")
+
+
+async def test_a_fix_takes_nothing_from_an_attempt_that_was_there_first():
+    async with beside_an_older_attempt("crash") as (cluster, serving, attempt):
+        attempt.write("/data/orders", "broken")
+        await cluster.shoal("service update -d --image shop:3 s_app")
+        await cluster.until(lambda: serving.is_stopping)
+        await asyncio.sleep(15)
+        assert (app(cluster).orders, app(cluster).read("/data/page")) == ("", "3")
+        assert copies(cluster, "orders") == {".failed-release": "broken"}

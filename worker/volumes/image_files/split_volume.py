@@ -3,9 +3,12 @@
 Otherwise the old task would get the files of a release that may be broken. A mount stays with its
 directory, so the two can be exchanged. The methods block: call them in a thread.
 
+The old task is the one that has served first. That is not always the one that has started first:
+a crash or a drain can bring the release that works to a node where its update already hangs.
+
 volumes/NAME/split/_data       the directory that is not the volume's `_data`, beside its record
 volumes/NAME/split/owners      the inode of the old directory, and the ids of its containers
-volumes/NAME/split/untried     exists until the new task serves
+volumes/NAME/split/untried     exists until the new task serves; has the first owners if none has
 volumes/NAME/split/INODE.json  the record of that directory, during an exchange
 """
 
@@ -53,10 +56,18 @@ class SplitVolume:
         self._untried = self._directory / "untried"
         self.other = self._directory / DATA
 
-    def split(self, image: ImagePath, owners: Collection[str], *, is_untried: bool = False) -> None:
+    def split(
+        self,
+        image: ImagePath,
+        owners: Collection[str],
+        *,
+        is_untried: bool = False,
+        have_served: bool = True,
+    ) -> None:
         """Leave the present directory to the containers `owners`, and make one from `image`.
 
-        With `is_untried`, what is written to the new one is no data until `note_serving`.
+        With `is_untried`, what is written to the new one is no data until `note_serving`. Unless
+        the owners `have_served`, they keep their role only if they do so before the new task.
         """
         if self._directory.exists() or self._data.is_symlink() or self._data.is_mount():
             return
@@ -65,15 +76,35 @@ class SplitVolume:
         stamps = ImageFiles(self.other).fill(image, earlier=ImageFiles(self._data))
         self._checked[_inode(self.other)] = stamps
         if is_untried:
-            self._untried.touch()
+            self._untried.write_text("" if have_served else " ".join(owners))
         atomic_files.sync_file_system(self.other)
+        self._make_old(owners)
+
+    def _make_old(self, owners: Collection[str]) -> None:
+        """Leave the directory that is in place to `owners`, and put the other one there."""
         atomic_files.replace(self._owners, " ".join((_inode(self._data), *owners)).encode())
         self._exchange()
 
-    def note_serving(self, container_id: str) -> None:
-        if self._untried.exists() and container_id not in self._owners.read_text().split():
+    def note_serving(self, container_id: str, running: set[str]) -> None:
+        """Let the writes of one of the `running` containers count. Call `join` first."""
+        if not self.is_untried():
+            return
+        owners, unserved = self.owners(), self._unserved()
+        if container_id in owners:
+            if unserved:
+                atomic_files.replace(self._untried, b"")
+        elif owners and owners == unserved and running - owners == {container_id}:
+            self._make_old([container_id])
+        else:
             self._untried.unlink()
             atomic_files.sync_directory(self._directory)
+
+    def owners(self) -> set[str]:
+        """Return the containers that have the old directory."""
+        return set(self._owners.read_text().split()[1:]) if self.exists() else set()
+
+    def _unserved(self) -> set[str]:
+        return set(self._untried.read_text().split()) if self.is_untried() else set()
 
     def exists(self) -> bool:
         return self._owners.exists()
@@ -95,6 +126,8 @@ class SplitVolume:
             self._put_records_back()
             inode, *owners = self._owners.read_text().split()
             old_runs = not running.isdisjoint(owners)
+            if inode == _inode(self._data) and running & self._unserved().difference(owners):
+                self._exchange()  # a crash has interrupted `note_serving`
             is_new_in_place = inode != _inode(self._data)
             if is_new_in_place and old_runs and running.difference(owners):
                 return Leftover.NOTHING

@@ -186,6 +186,44 @@ def test_the_writes_of_both_tasks_are_joined_also_after_a_crash(
     assert (read(data), volume.other.exists()) == (wanted, False)
 
 
+@pytest.mark.parametrize(
+    ("have_served", "serving", "old", "is_untried"),
+    [
+        (True, "b", "a", False),
+        (False, "a", "a", True),
+        (False, "ab", "a", False),
+        (False, "b", "b", True),
+        (False, "bb", "b", True),
+        (False, "ba", "b", False),
+    ],
+)
+def test_the_task_that_serves_first_is_the_old_one(
+    data, two, have_served, serving, old, is_untried
+):
+    volume = SplitVolume(data)
+    volume.split(two, ["a"], is_untried=True, have_served=have_served)
+    for container in serving:
+        volume.note_serving(container, {"a", "b"})
+    assert (volume.owners(), volume.is_untried()) == ({old}, is_untried)
+    assert read(volume.other) == {"a": ONE, "b": TWO}[old]
+
+
+@pytest.mark.parametrize("running", [{"a", "b"}, {"a"}, {"b"}])
+def test_a_crash_in_a_change_of_roles_takes_no_task_its_directory(tmp_path, one, two, running):
+    for steps in itertools.count():
+        data = make_volume(tmp_path / str(steps), one)
+        volume = SplitVolume(data)
+        volume.split(two, ["a"], is_untried=True, have_served=False)
+        mounted = {"a": volume.other.stat().st_ino, "b": data.stat().st_ino}
+        with contextlib.suppress(Crash), crash_after(steps):
+            volume.note_serving("b", {"a", "b"})
+            break
+        assert volume.join(running, ()) is Leftover.NOTHING
+        left = {path.stat().st_ino for path in (data, volume.other) if path.exists()}
+        assert left == {mounted[container] for container in running}, steps
+    assert steps > 2
+
+
 def test_a_database_that_both_tasks_have_begun_is_set_aside_with_its_journal(tmp_path, data, two):
     volume = SplitVolume(data)
     volume.split(two, ["old"])
