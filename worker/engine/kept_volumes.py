@@ -53,7 +53,6 @@ class KeptVolumes:
         self._checked: dict[str, dict[str, set[int]]] = {}
         # `prepare` adds the container's id and the volume's name here before the container starts.
         self._starting: set[tuple[str, str]] = set()
-        self._served: set[str] = set()  # ids of containers, from `note_serving` until `after_end`
 
     async def is_written(self, container: Container, point: MountPoint) -> bool:
         """Say whether a task has written to the volume. Unknown counts as written."""
@@ -102,7 +101,7 @@ class KeptVolumes:
 
     async def note_serving(self, container: Container, point: MountPoint) -> None:
         """Let what `container` has written beside another task count. Raises ShoalError."""
-        self._served.add(container.id)
+        container.has_served = True
         if self._is_plain(point):
             async with self._open(point):
                 running = {user.id for user in self._active_users(point)}
@@ -136,7 +135,6 @@ class KeptVolumes:
     ) -> None:
         """Leave the volume to `running`, which has it at the same path. Raises ShoalError."""
         self._starting.discard((container.id, point.name))
-        self._served.discard(container.id)
         if not self._is_plain(point):
             return
         async with self._open(point) as files:
@@ -271,7 +269,7 @@ class KeptVolumes:
         earlier = _targets_within(self._users(point), point.name)
         await run_in_thread_shielded(files.drop_mount_points, earlier, mounted)
         owners = [user.id for user in running]
-        have_served = not self._served.isdisjoint(owners)
+        have_served = any(user.has_served for user in running)
         split = partial(self._split(point).split, is_untried=is_successor, have_served=have_served)
         await run_in_thread_shielded(split, image, owners)
         return await run_in_thread_shielded(ImageFiles, self._volumes.path(point.name))
