@@ -6,7 +6,7 @@ On an unwritten volume, each of them has its own directory (`worker/engine/kept_
 import datetime as dt
 from collections.abc import Iterator, Sequence
 
-from common.model.task import Task
+from common.model.task import Task, TaskState
 from common.volumes.anonymous_volumes import APART_PREFIX
 from manager.orchestrator.reconcile_state import should_run, unexpired_deadline
 
@@ -33,13 +33,26 @@ def open_paths(tasks: Sequence[Task]) -> list[str]:
 
 
 def _predecessors(tasks: Sequence[Task]) -> Iterator[tuple[Task, str]]:
-    """Yield each replaced task beside which one has started in its own directory, and the path."""
-    for new in filter(should_run, tasks):
-        lines = (line for line in new.status.kept_files if line.startswith(APART_PREFIX))
+    """Yield each replaced task whose successor has a directory of its own, and the path.
+
+    Only the task that came second reports that. It is the old one if it has served first.
+    """
+    for second in tasks:
+        lines = (line for line in second.status.kept_files if line.startswith(APART_PREFIX))
         for path in (line.removeprefix(APART_PREFIX) for line in lines):
-            volume = new.status.anonymous_volumes.get(path)
-            for old in tasks:
-                is_replaced = old.created_at < new.created_at and not should_run(old)
-                is_beside = old.node_id == new.node_id
-                if is_replaced and is_beside and old.status.anonymous_volumes.get(path) == volume:
-                    yield old, path
+            volume = second.status.anonymous_volumes.get(path)
+            for first in tasks:
+                is_beside = first.created_at < second.created_at and first.node_id == second.node_id
+                if not is_beside or first.status.anonymous_volumes.get(path) != volume:
+                    continue
+                if should_run(second) and not should_run(first):
+                    yield first, path
+                elif should_run(first) and not should_run(second) and _may_be_old(second, first):
+                    yield second, path
+
+
+def _may_be_old(task: Task, other: Task) -> bool:
+    """Whether `task` may have served before `other`. Their times are from the same node."""
+    if task.status.state is TaskState.RUNNING:
+        return task.status.timestamp < other.status.timestamp
+    return task.status.ran_s > 0

@@ -409,3 +409,57 @@ async def test_a_fix_takes_nothing_from_an_attempt_that_was_there_first():
         await asyncio.sleep(15)
         assert (app(cluster).orders, app(cluster).read("/data/page")) == ("", "3")
         assert copies(cluster, "orders") == {".failed-release": "broken"}
+
+
+@pytest.mark.parametrize("stop_s", [3, 9])
+async def test_an_update_outlasts_the_restart_of_an_attempt_that_was_there_first(stop_s):
+    async with beside_an_older_attempt("crash") as (cluster, serving, attempt):
+        change_program(serving, stop_s=stop_s)
+        change_program(attempt, is_healthy=True)
+        cluster.on_start = lambda process: change_program(process, is_healthy=True)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(cluster.shoal("service update --image shop:2 s_app"))
+            await cluster.until(lambda: serving.is_stopping)
+            serving.write("/data/orders", "first")
+        assert not serving.is_running
+        assert (app(cluster).is_up, app(cluster).orders) == (True, "first")
+
+
+async def test_a_task_that_was_restarted_without_a_leader_stays_the_old_one():
+    async with simulated_cluster(workers=1) as cluster:
+        for image in ("app:1", "app:2"):
+            cluster.registry.push(image, Program(boot_s=2, stop_s=3), volumes=("/data",))
+        async with placing_on(cluster, "w1"):
+            await release(cluster, "app:1")
+        first = app(cluster)
+        cluster["m1"].kill_daemon()
+        await asyncio.sleep(30)
+        first.exit(1)
+        await asyncio.sleep(30)
+        await cluster["m1"].start()
+        await asyncio.sleep(30)
+        old = app(cluster)
+        assert old.task_id == first.task_id
+        async with placing_on(cluster, "w1"):
+            await release(cluster, "app:2", "--detach")
+            await cluster.until(lambda: old.is_stopping)
+        old.write("/data/orders", "first")
+        await asyncio.sleep(30)
+        assert copies(cluster, "orders") == {}
+        assert app(cluster).read("/data/orders") == "first"
+
+
+async def test_a_rollback_does_not_wait_for_the_files_of_an_attempt():
+    async with simulated_cluster() as cluster:
+        cluster.registry.push("app:1", volumes=("/data",))
+        cluster.registry.push("app:2", Program(is_healthy=False, stop_s=50), volumes=("/data",))
+        check = {"test": "true", "interval": "1s", "start_period": "9m"}
+        service = {"image": "app:1", "healthcheck": check, "stop_grace_period": "5m"}
+        await deploy(cluster, "s", {"app": service | {"deploy": {"labels": ROUTE}}})
+        await cluster.shoal("service update -d --image app:2 s_app")
+        await cluster.until(lambda: len(cluster.running("s_app")) == 2)
+        await asyncio.sleep(5)
+        assert "will restart" not in await deploy(
+            cluster, "s", {"app": service | {"deploy": {"labels": ROUTE}}}
+        )
+        assert len(cluster.running("s_app")) == 2
