@@ -40,14 +40,20 @@ def _withdrawn_s(history: History, run: Run) -> float:
     """Return when the task was taken from the visitors.
 
     A daemon that has hung comes back with its old table, which does not take that order back.
+    A gap during a fault of the task's own node shows no order.
     """
     *earlier, (since_s, until_s) = run.served
+    if not earlier:
+        return until_s
+    left_s = earlier[-1][1]
+    faults = history.faults_within(left_s - SAMPLE_S, since_s)
     has_thawed = any(
-        fault.verb == "freeze" and fault.target != run.machine and fault.began_s < earlier[-1][1]
-        for fault in history.faults
-        if earlier and abs(fault.ended_s - since_s) <= SAMPLE_S
+        fault.verb == "freeze" and fault.began_s < left_s
+        for fault in faults
+        if abs(fault.ended_s - since_s) <= SAMPLE_S
     )
-    return earlier[-1][1] if has_thawed else until_s
+    is_order = all(fault.target != run.machine for fault in faults)
+    return left_s if has_thawed and is_order else until_s
 
 
 def _is_forced(history: History, run: Run, spec: Spec, at_s: float) -> bool:
@@ -83,10 +89,19 @@ def _judge_stop(history: History, run: Run, spec: Spec, at_s: float) -> Iterator
     # A global service cannot wait for a node that has gone down since the stop before.
     faults = history.faults_within(at_s - _NOTICE_S, at_s) if spec.replicas is None else ()
     gone = {fault.target for fault in faults if fault.verb == "shut-down"}
-    together = (other for other in recent if abs(other.signal_s - run.signal_s) < _BATCH_S)
+    together = (other for other in recent if _is_same_batch(history, run, other, spec))
     batch = [other for other in together if other.machine not in gone]
     if batch and motive in (UPDATE, GLOBAL_UPDATE) and not _seems_served(history, spec, at_s):
         yield Finding(BATCH, at_s, f"{listed([run, *batch])} stop, of {slots} replicas")
+
+
+def _is_same_batch(history: History, run: Run, other: Run, spec: Spec) -> bool:
+    """Behind a route, tasks that are withdrawn together can get their signals seconds apart."""
+    if abs(other.signal_s - run.signal_s) < _BATCH_S:
+        return True
+    at_s = _withdrawn_s(history, other)
+    is_planned = other.signal_s - at_s <= _SIGNAL_S and not _is_forced(history, other, spec, at_s)
+    return is_planned and abs(at_s - _withdrawn_s(history, run)) <= SAMPLE_S
 
 
 def _seems_served(history: History, spec: Spec, at_s: float) -> bool:
@@ -131,7 +146,8 @@ def _motive(history: History, run: Run, spec: Spec, at_s: float) -> str:
         # The task of a global service, or one with a volume, has nowhere to go.
         is_tied = has_local_data(spec) or _has_home(history, run, spec, at_s)
         return "" if spec.replicas is None or is_tied else NODE_CHANGE
-    before = history.spec(run.service, at_s - _SIGNAL_S)
-    if before and (spec.replicas or 0) < (before.replicas or 0):
+    changes = (one for one in history.specs_of(run.service) if 0 <= at_s - one.since_s < _SIGNAL_S)
+    before = filter(None, (history.spec(run.service, at_s - _SIGNAL_S), *changes))
+    if any((spec.replicas or 0) < (one.replicas or 0) for one in before):
         return SCALING
     return GLOBAL_UPDATE if spec.replicas is None else UPDATE
