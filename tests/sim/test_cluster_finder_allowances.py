@@ -1,0 +1,232 @@
+"""Right beside each case that a judge of the cluster finder allows, it notices a planted bug."""
+
+import datetime as dt
+
+import pytest
+
+from common.model.task import TaskState
+from common.probes import http_probe
+from common.reason_codes import NO_CAUSE
+from manager.dispatcher.assignments.stop_barrier import StopBarrier
+from manager.orchestrator import graceful_drain, reconcile_state, replicated, update_steps
+from manager.orchestrator.presence import serves
+from manager.orchestrator.stop_gate import StopGate
+from manager.verdicts import progress
+from tests.support.finders.cluster_finder import kept
+from tests.support.finders.cluster_finder.judges import data, judge, last_replica, outages, truth
+from tests.support.finders.cluster_finder.recorder import record
+from tests.support.scenarios.text_format import parse
+from worker.proxy import http_error_grace
+
+SHARED = "--label shoal.volumes=anywhere --mount type=bind,src=/mnt/shared,dst=/data"
+ON_W1 = """machines m1 w1 w2
+shoal service create --name web --publish 8080:80 --constraint node.hostname==w1 web:1-slow
+"""
+GROWING_UPDATE = "shoal service update --replicas 2 --image web:2-slow web"
+# The task serves again when w2 thaws, because no manager can renew the table of w2.
+STALE_TABLE = f"""{ON_W1}
+freeze w2
++0s cut-off w2
++0s {GROWING_UPDATE}
++1s freeze m1
++1s cut-off m1
++2s reconnect w2
++2s thaw w2
++4s thaw m1
++4s reconnect m1
+"""
+# Here it serves again because its own node is back. Nobody has ordered a stop yet.
+BACK_AT_A_THAW = f"""{ON_W1}
+freeze w2
++1s cut-off w1
++4s reconnect w1
++4s thaw w2
+{GROWING_UPDATE}
+"""
+BATCHES = """machines m1
+shoal service create --name web --replicas 4 {} --update-order stop-first --update-parallelism 2 web:1
+shoal service update --image web:2-500 web
+"""  # noqa: E501
+UNDONE_SCALING = """machines m1
+shoal service create --name web --publish 8080:80 web:1-slow
+shoal service scale --detach web=2
++2s shoal service scale web=1
+"""
+DRAIN = """machines m1 w1
+shoal service create --name web --publish 8080:80 --update-order stop-first {} web:1-slow
+shoal service scale --detach web=2
++2s shoal node drain m1
+"""
+UPDATE_AT_HOME = f"""machines m1
+shoal service create --name web --publish 8080:80 --update-order start-first {SHARED} web:1
+shoal service update --image web:2 web
+"""
+EDIT_IN_THE_QUEUE = """machines m1
+file compose.yaml
+    services:
+      api: {image: api:1}
+      web: {image: web:1, depends_on: [api]}
+shoal stack deploy shop
+set compose.yaml: services.api.image = api:2
++0s shoal stack deploy shop api
++2s shoal stack deploy shop web
++3s set compose.yaml: services.web.image = web:2-big
++4s for 1s: shoal stack deploy shop web
+"""
+SAME_RELEASE_TWICE = """machines m1
+shoal service create --name web web:1
+shoal service update --image web:2-big web
++1s shoal service update --image web:2-big --label-add try=2 web
+"""
+WRITER_ON_W1 = f"""machines m1 w1
+shoal node update --availability pause m1
+shoal service create --name web --update-order stop-first {{}} {SHARED} web:1
+shoal node update --availability active m1
+"""
+CUT_OFF_MANAGER = WRITER_ON_W1.format("--loss-grace 3m") + "cut-off m1\n+40s reconnect m1"
+CUT_OFF_BYSTANDER = f"""machines m1 w1
+shoal service create --name web --update-order stop-first {SHARED} web:slow
+join w2
+cut-off w2
++2s shoal node drain m1
++20s reconnect w2
+"""
+ERRORS_BESIDE_A_HANG = """machines m1 w1
+file compose.yaml
+    services:
+      api:
+        image: api:1
+        ports: ["8081:80"]
+        deploy:
+          update_config: {order: start-first}
+          placement: {constraints: [node.role==manager]}
+shoal stack deploy shop
+freeze w1
++5s set compose.yaml: services.api.image = api:2-500
++5s shoal stack deploy --rollback-on-failure shop
++120s thaw w1
+"""
+
+
+def open_the_gate(patch):
+    patch.setattr(StopGate, "obstacle", lambda *_: NO_CAUSE)
+
+
+def remove_the_oldest_replicas(patch):
+    def oldest(slots, replicas, *_, **__):
+        return sorted(slots, key=lambda slot: slot.key)[: len(slots) - replicas]
+
+    open_the_gate(patch)
+    patch.setattr(replicated, "surplus_slots", oldest)
+
+
+def update_serving_replicas_first(patch):
+    def serving_first(context, slots):
+        return sorted(slots, key=lambda slot: not serves(context, slot))
+
+    open_the_gate(patch)
+    patch.setattr(update_steps, "in_update_order", serving_first)
+
+
+def await_no_batch(patch):
+    open_the_gate(patch)
+    patch.setattr(update_steps, "is_busy", lambda *_: False)
+    patch.setattr(update_steps._Gaps, "is_out_of_turn", lambda *_: False)
+
+
+def overlook_error_pages(patch):
+    patch.setattr(http_error_grace, "not_ready_cause", lambda *_, **__: NO_CAUSE)
+
+
+def stop_first_in_updates(patch):
+    patch.setattr(update_steps, "is_start_first", lambda *_: False)
+
+
+def start_first_in_drains(patch):
+    patch.setattr(graceful_drain, "_may_run_twice", lambda *_: True)
+    patch.setattr(graceful_drain, "_can_move", lambda *_: True)
+
+
+def take_a_long_pull_for_success(patch):
+    def evaluate(view, service, tasks, everything, now):
+        pulls = (task for task in tasks if task.status.state is TaskState.PREPARING)
+        if now and any(now - task.created_at > dt.timedelta(seconds=3) for task in pulls):
+            return progress.ServiceProgress("converged", progress.ProgressState.READY)
+        return really_evaluate(view, service, tasks, everything, now)
+
+    really_evaluate = progress._evaluate_long_running
+    patch.setattr(progress, "_evaluate_long_running", evaluate)
+
+
+def overlook_the_loss_grace(patch):
+    patch.setattr(reconcile_state, "eviction_time", lambda *_: None)
+
+
+def bear_errors_for_longer(patch):
+    patch.setattr(http_probe, "ERROR_S", http_probe.ERROR_S + 40)
+
+
+def await_hung_nodes_for_a_minute(patch):
+    patch.setattr(StopBarrier.__init__, "__defaults__", (60,))
+
+
+def kept_text(name):
+    return (kept.DIRECTORY / f"{name}.txt").read_text()
+
+
+PLANTED = {
+    "scaling": (UNDONE_SCALING, remove_the_oldest_replicas, last_replica.SCALING),
+    "update": (ON_W1 + GROWING_UPDATE, open_the_gate, last_replica.UPDATE),
+    "global-update": (
+        kept_text("global-update-during-a-reboot"),
+        update_serving_replicas_first,
+        last_replica.GLOBAL_UPDATE,
+    ),
+    # last_replica._withdrawn_s
+    "stale-table": (STALE_TABLE, open_the_gate, last_replica.UPDATE),
+    "back-at-a-thaw": (BACK_AT_A_THAW, open_the_gate, last_replica.UPDATE),
+    # last_replica._seems_served
+    "no-batch-is-healthy": (
+        BATCHES.format("--publish 8080:80"),
+        await_no_batch,
+        last_replica.BATCH,
+    ),
+    "a-route-shows-the-errors": (
+        BATCHES.format("--label shoal.route=web.example.com:80"),
+        overlook_error_pages,
+        last_replica.BATCH,
+    ),
+    # last_replica._has_home
+    "drain-without-files": (DRAIN.format(""), open_the_gate, last_replica.NODE_CHANGE),
+    "files-of-two-replicas": (DRAIN.format(SHARED), open_the_gate, last_replica.NODE_CHANGE),
+    "update-at-home": (UPDATE_AT_HOME, stop_first_in_updates, last_replica.SUCCESSOR),
+    # truth._is_followed
+    "no-command-follows": (EDIT_IN_THE_QUEUE, take_a_long_pull_for_success, truth.EXIT_CODE),
+    # data._silences
+    "within-the-loss-grace": (CUT_OFF_MANAGER, overlook_the_loss_grace, data.TWO_WRITERS),
+    "another-node-is-cut-off": (CUT_OFF_BYSTANDER, start_first_in_drains, data.TWO_WRITERS),
+    # outages._errors_s
+    "errors-after-a-reboot": (
+        kept_text("reboot-during-a-release-with-errors"),
+        bear_errors_for_longer,
+        outages.LATE,
+    ),
+    "errors-beside-a-hang": (ERRORS_BESIDE_A_HANG, await_hung_nodes_for_a_minute, outages.LATE),
+}
+
+
+@pytest.mark.parametrize(("text", "plant", "kind"), PLANTED.values(), ids=PLANTED)
+def test_a_judge_notices_a_planted_bug(text, plant, kind, monkeypatch):
+    assert judge(parse(text)).findings == []
+    plant(monkeypatch)
+    assert kind in {finding.kind for finding in judge(parse(text)).findings}
+
+
+def test_a_later_command_does_not_excuse_one_whose_own_release_has_not_run(monkeypatch):
+    assert judge(parse(SAME_RELEASE_TWICE)).findings == []
+    take_a_long_pull_for_success(monkeypatch)
+    history = record(parse(SAME_RELEASE_TWICE))
+    _, first, later = history.commands
+    assert later.began_s < first.ended_s <= later.ended_s
+    blamed = (one for one in truth.findings(history) if str(first) in one.text)
+    assert [finding.kind for finding in blamed] == [truth.EXIT_CODE]
