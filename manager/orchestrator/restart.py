@@ -11,7 +11,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from common.model import proxy_network
-from common.model.service import ServiceSpec
+from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, Task, TaskState
 from common.reason_codes import Reason
 from manager.orchestrator import job_time_limit, update
@@ -90,7 +90,7 @@ def _fall_back(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> bool
     if not (_has_lost(context, task_plan, slot, old[0]) if old else _is_stuck(context, slot)):
         return False
     live = [task for task in attempts if _is_on_its_way(context, task_plan, task)]
-    if live and not _may_run_beside(context, live[0]):
+    if live and (live[0].stops_first or not may_start_both(context.service)):
         return False
     for task in slot.active:
         if task not in live:
@@ -153,11 +153,9 @@ def _is_on_its_way(context: ServiceContext, task_plan: TaskPlan, attempt: Task) 
     return not is_evicted_or_lost(context, task_plan, attempt)
 
 
-def _may_run_beside(context: ServiceContext, attempt: Task) -> bool:
-    """Whether a task with the earlier spec may start while `attempt` does."""
-    if attempt.stops_first or local_volumes.writes_data(context.service):
-        return False
-    return update.is_start_first(context.service)
+def may_start_both(service: Service) -> bool:
+    """Whether a task with the earlier spec may start while one with the current spec does."""
+    return update.is_start_first(service) and not local_volumes.writes_data(service)
 
 
 def is_evicted_or_lost(context: ServiceContext, task_plan: TaskPlan, task: Task) -> bool:

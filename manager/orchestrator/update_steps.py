@@ -16,7 +16,14 @@ from common.model.node import NodeState
 from common.model.service import Service, UpdateStatus
 from common.model.task import Task, TaskState
 from common.reason_codes import NO_CAUSE, Cause, Reason
-from manager.orchestrator import front_trials, group_turns, node_waits, task_watch, tight_updates
+from manager.orchestrator import (
+    front_trials,
+    group_turns,
+    node_waits,
+    restart,
+    task_watch,
+    tight_updates,
+)
 from manager.orchestrator.new_tasks import add_task, fill_slot
 from manager.orchestrator.presence import serves
 from manager.orchestrator.reconcile_state import (
@@ -56,7 +63,7 @@ from manager.orchestrator.update_slots import (
     waits_for_nodes,
 )
 from manager.specs import defaults, update_order
-from manager.specs.revisions import is_proven
+from manager.specs.revisions import is_proven, last_proven
 
 _NEXT_PASS = dt.timedelta(milliseconds=10)
 
@@ -74,19 +81,21 @@ def begin(
     waiting = [
         slot
         for key, slot in task_plan.slots().items()
-        if any(map(_is_worth_an_update, slot.active))
+        if any(_is_worth_an_update(service, task) for task in slot.active)
         if needs_update(context, slot) and updatable(key)
     ]
     return _start(context, waiting) if waiting else service
 
 
-def _is_worth_an_update(task: Task) -> bool:
-    """Whether `task` is neither held back nor lost for good.
+def _is_worth_an_update(service: Service, task: Task) -> bool:
+    """Whether `task` is not lost for good, nor held back before any spec has worked.
 
     In a restored cluster, all tasks are lost, and their successors may fail until a database runs.
     An update would take that for a broken release.
     """
-    return not task.waits_for and task.status.state is not TaskState.ORPHANED
+    if task.waits_for:
+        return last_proven(service) is not None
+    return task.status.state is not TaskState.ORPHANED
 
 
 def advance(
@@ -395,9 +404,10 @@ def _old_tasks_to_keep(context: ServiceContext, slot: Slot) -> list[Task]:
     """Return the running tasks of `slot`, or else the starting ones.
 
     A task without a node would compete with the new task for one. So it is kept only if the new
-    spec has been tried in vain.
+    spec has been tried in vain, or if it has only waited for a dependency and may start, too.
     """
-    if _is_going_back(context, slot):
+    is_held = any(task.waits_for for task in slot.active)
+    if _is_going_back(context, slot) or (is_held and restart.may_start_both(context.service)):
         return slot.active
     running = [task for task in slot.active if task.status.state is TaskState.RUNNING]
     return running or [task for task in slot.active if not is_unassigned(task)]

@@ -24,7 +24,7 @@ LOST = task("removed", "orphaned", image="1")
         pytest.param([task("lost", image="1")], 1, True, id="its node is down"),
         pytest.param([LOST, LOST], 2, False, id="all were lost, as in a restored cluster"),
         pytest.param([LOST, task(image="1")], 2, True, id="one was left"),
-        pytest.param([task("", "new", image="1", waits_for="db")], 1, False, id="it only waits"),
+        pytest.param([task("", "new", image="1", waits_for="db")], 1, True, id="it is held back"),
         pytest.param([task()], 1, False, id="it has the spec"),
         pytest.param([task(image="1")], 0, False, id="no replica is wanted"),
     ],
@@ -34,6 +34,12 @@ def test_an_update_begins_if_it_has_a_task_to_replace(slots, replicas, begins):
     task_plan = TaskPlan(tasks_of(service, slots))
     begun = update_steps.begin(context(service), task_plan, lambda _: True)
     assert update.is_in_progress(begun) == begins
+
+
+def test_no_update_begins_for_the_held_tasks_of_a_first_release():
+    service = released("1", "2", replicas=1)
+    task_plan = TaskPlan(tasks_of(service, [task("", "new", image="1", waits_for="db")]))
+    assert update_steps.begin(context(service), task_plan, lambda _: True) is service
 
 
 @pytest.mark.parametrize(
