@@ -64,8 +64,11 @@ def expired_tasks(slot: Slot, limit: int, max_attempts: int) -> list[Task]:
         holders.add(max(reversed(history), key=lambda task: task.status.timestamp).id)
     if expired and not runs:  # the next start needs the files of the last one that was stopped
         holders.update([task.id for task in history if task.was_stopped and task.status.ran_s][-1:])
-    if expired:  # the last one that has started shows which spec has had the slot's volumes
-        holders.update([task.id for task in slot.tasks if not has_never_started(task)][-1:])
+    if expired:
+        # The last one that has started shows which spec has had the slot's volumes. Those before
+        # it count as restarts, even if an update has given up attempts between them.
+        started = [task.id for task in slot.tasks if not has_never_started(task)]
+        holders.update(started[-max_attempts - 1 :])
     return [task for task in expired if task.id not in holders]
 
 
