@@ -131,10 +131,9 @@ def _is_coming(run: Run, at_s: float) -> bool:
     return is_booting and run.signal_s > at_s + _BATCH_S
 
 
-def _has_home(history: History, run: Run, spec: Spec, at_s: float) -> bool:
-    """Whether nothing has shown Shoal yet that other nodes have the files of its bind mount."""
-    machines = {one.machine for one in history.runs_of(run.service) if one.started_s < at_s}
-    return spec.has_shared_files and spec.replicas == 1 and machines == {run.machine}
+def _has_home(spec: Spec) -> bool:
+    """Whether its bind mount gets a home, as that of a single replica does."""
+    return spec.has_shared_files and spec.replicas == 1
 
 
 def _motive(history: History, run: Run, spec: Spec, at_s: float) -> str:
@@ -144,7 +143,7 @@ def _motive(history: History, run: Run, spec: Spec, at_s: float) -> str:
     is_named = any(run.machine in one.request.arguments for one in commands)
     if is_named or node is None or not node.is_active:
         # The task of a global service, or one with a volume, has nowhere to go.
-        is_tied = has_local_data(spec) or _has_home(history, run, spec, at_s)
+        is_tied = has_local_data(spec) or _has_home(spec)
         return "" if spec.replicas is None or is_tied else NODE_CHANGE
     changes = (one for one in history.specs_of(run.service) if 0 <= at_s - one.since_s < _SIGNAL_S)
     before = filter(None, (history.spec(run.service, at_s - _SIGNAL_S), *changes))

@@ -89,6 +89,9 @@ def _of_drain(history: History, command: Command) -> Iterator[Finding]:
     [machine] = command.request.arguments
     before = history.end_before(command.began_s)
     end = history.ends[history.step_at(command.ended_s)]
+    later = history.commands_within(command.ended_s, end.at_s)
+    if any("move" in one.line and one.request.arguments != [machine] for one in later):
+        return  # it may have brought the volumes back before the disks are read
     for spec in history.servers(before.at_s):
         if spec.replicas != 1 or history.commands_for(spec.service, end.began_s, end.at_s):
             continue
@@ -144,13 +147,14 @@ def _of_rollback(history: History, command: Command, number: int) -> Iterator[Fi
         if is_left_stopped or not possible_replicas(history, spec, independent):
             continue
         running = {run.release for run in history.runs_of(service) if run.runs_at(end.at_s)}
-        if not running or (service in releases and running != {releases[service]}):
+        is_other = service in releases and (len(running) > 1 or not running <= releases[service])
+        if not running or is_other:
             text = f"after {command}, {service} runs {listed(sorted(running))}"
             yield Finding(ROLLED_BACK, command.ended_s, text)
 
 
-def _releases_of_deployment(history: History, number: int, until_s: float) -> dict[str, str]:
-    """Return those that it has named, of the services that only deployments have changed since."""
+def _releases_of_deployment(history: History, number: int, until_s: float) -> dict[str, set[str]]:
+    """Return those that it may have named, of services that only deployments have changed since."""
     commands = history.commands_within(0, until_s)
     told = (one for one in commands if f"Deployment {number} of {STACK} runs." in one.output)
     deployment = next(told, None)
@@ -158,5 +162,6 @@ def _releases_of_deployment(history: History, number: int, until_s: float) -> di
         return {}
     later = history.commands_within(deployment.began_s, until_s)
     changes = [one.request for one in later if one.request.command.startswith("service")]
-    releases = deployment.request.releases.items()
-    return {name: tag for name, tag in releases if not any(one.names(name) for one in changes)}
+    named = deployment.request.releases
+    names = (name for name in named if not any(one.names(name) for one in changes))
+    return {name: deployment.releases_of(name) for name in names}
