@@ -171,11 +171,17 @@ def _errors_s(history: History, spec: Spec, end: StepEnd, fault: Fault) -> float
         # Its update lasts longer, and so does the time until the deployment can judge it.
         since_s = max(min(run.up_s for run in broken), fault.began_s)
         return _BARRIER_S * sum(since_s < run.signal_s < fault.ended_s for run in runs)
+    before = [run for run in runs if run.runs_at(fault.began_s - 0.1)]
+    hit = [run for run in before if run.machine == fault.target]
     # The old task is gone, and the replica keeps the release, which has started on its files.
-    hit = [run for run in runs if run.machine == fault.target and run.runs_at(fault.began_s - 0.1)]
     is_touched = has_local_data(spec) and any("500" in run.release for run in hit)
+    # Or the release has had its place elsewhere, and no old task is left to compare it with.
+    spared = [run for run in before if run not in hit]
+    is_alone = bool(hit and spared) and all("500" in run.release for run in spared)
     is_ended = fault.verb in ("power-off", "shut-down")
-    return _VERDICT_S + max(run.boot_s for run in runs) if is_touched and is_ended else 0
+    if is_ended and (is_touched or (is_alone and spec.replicas is None)):
+        return _VERDICT_S + max(run.boot_s for run in runs)
+    return 0
 
 
 def _takes_spare_memory(history: History, spec: Spec, end: StepEnd, fault: Fault) -> bool:
