@@ -10,7 +10,7 @@ for the room that it would have alone (`room_need.py`), and so goes to another n
 """
 
 import datetime as dt
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
@@ -19,7 +19,6 @@ from common.reason_codes import NO_CAUSE, Cause, Reason
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
-    SlotKey,
     TaskPlan,
     has_exited,
     has_stopped,
@@ -33,6 +32,7 @@ from manager.specs.outdated_tasks import is_task_outdated
 
 STOPS_FIRST = "no room for two copies, so the old task stops first"
 STOPPED_FIRST = "there was no room for two copies, so the old task had stopped first"
+KEPT_OUT = "there was no room for two copies, so the old task could not start"
 KILLED_BESIDE = "the new task ran out of memory beside the old one, which still runs"
 STOP_FIRST_SETTING = "deploy.update_config: {order: stop-first, failure_action: rollback}"
 # If a new task has no node after this time, the update's status is given the reason.
@@ -103,13 +103,16 @@ def lacks_spare_node(context: ServiceContext, task: Task) -> bool:
     return bool(context.lacks_node and task.slot and is_unassigned(task))
 
 
-def has_stopped_old_task(context: ServiceContext, slots: Mapping[SlotKey, Slot]) -> bool:
-    """Whether an old task has had to stop for a task with the current spec."""
-    return any(
-        any(task.stops_first and not _is_old(context, task) for task in slot.tasks)
-        and not any(_is_old(context, task) for task in slot.active)
-        for slot in slots.values()
-    )
+def displacement(context: ServiceContext, slots: Iterable[Slot]) -> str:
+    """Say how a task with the current spec has taken the room of an old one, or return ""."""
+    for slot in slots:
+        old = [task for task in slot.active if _is_old(context, task)]
+        if not old and any(task.stops_first and not _is_old(context, task) for task in slot.tasks):
+            return STOPPED_FIRST
+        has_room = any(task.status.state.has_node for task in slot.active if task not in old)
+        if has_room and any(task.status.reason is Reason.NO_ROOM for task in old):
+            return KEPT_OUT
+    return ""
 
 
 def running_predecessor(killed: Task, tasks: Iterable[Task]) -> Task | None:

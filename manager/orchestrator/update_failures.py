@@ -47,9 +47,10 @@ def apply_failure_action(
     rejected = [task for task in failures if task.front_error]
     reason = _reason((rejected or failures)[-1])
     action = rules.failure_action
-    if state_of(service) == "updating" and tight_updates.has_stopped_old_task(context, slots):
+    displacement = tight_updates.displacement(context, slots.values())
+    if state_of(service) == "updating" and displacement:
         action = "rollback"
-        reason = f"{reason}; {tight_updates.STOPPED_FIRST}"
+        reason = f"{reason}; {displacement}"
     elif not rejected and len(failures) / task_plan.slot_count <= rules.max_failure_ratio:
         return service
     if service.update_status is not None and service.update_status.rebalancing:
