@@ -114,16 +114,21 @@ def _has_lost(context: ServiceContext, task_plan: TaskPlan, slot: Slot, old: Tas
 
 
 def _is_stuck(context: ServiceContext, slot: Slot) -> bool:
-    """Whether the only task of `slot` fits on no node, while one with the earlier spec might."""
-    if len(slot.active) != 1 or context.before is None:
-        return False
-    task = slot.active[0]
-    if not is_unassigned(task) or task.status.reason not in _UNFIT:
-        return False
-    if _needs(context.service.spec) == _needs(context.before.service.spec):
+    """Whether the only task of `slot` is an attempt without a node that is not worth the wait.
+
+    Either its update has failed elsewhere, or only the earlier spec might fit on a node.
+    """
+    if len(slot.active) != 1 or context.before is None or not is_unassigned(slot.active[0]):
         return False
     ended = _last_exit(slot)
     if ended and not may_restart(context.before, slot, ended, context.now):
+        return False
+    task = slot.active[0]
+    if update.is_paused(context.service) and any(is_outdated(context, old) for old in slot.tasks):
+        return context_for_slot(context, slot, task) is context.before
+    if task.status.reason not in _UNFIT:
+        return False
+    if _needs(context.service.spec) == _needs(context.before.service.spec):
         return False
     return context_for_slot(context, slot, None) is context.before
 
