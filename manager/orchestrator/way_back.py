@@ -90,8 +90,14 @@ def _have_same_files(service: Service, slots: Iterable[Slot]) -> bool:
         return True
     if has_binds and sharing.policy_label(service) == ANYWHERE:
         return True
-    nodes = {task.node_id for slot in slots for task in slot.active or slot.tasks[-1:]} - {""}
+    nodes = {node for slot in slots for node in _last_nodes(slot)}
     return len(nodes) == 1 and bool(volumes or has_binds)
+
+
+def _last_nodes(slot: Slot) -> list[str]:
+    """Return the nodes of `slot`, or its last one while a successor waits for a node."""
+    active = [task.node_id for task in slot.active if task.node_id]
+    return active or [task.node_id for task in slot.tasks if task.node_id][-1:]
 
 
 def before_update(service: Service, view: View) -> Service | None:
