@@ -404,10 +404,10 @@ def _old_tasks_to_keep(context: ServiceContext, slot: Slot) -> list[Task]:
     """Return the running tasks of `slot`, or else the starting ones.
 
     A task without a node would compete with the new task for one. So it is kept only if the new
-    spec has been tried in vain, or if it has only waited for a dependency and may start, too.
+    spec has been tried in vain, or if it may start, too: start-first counts on the old task.
     """
-    is_held = any(task.waits_for for task in slot.active)
-    if _is_going_back(context, slot) or (is_held and restart.may_start_both(context.service)):
+    is_waiting = any(map(is_unassigned, slot.active))
+    if _is_going_back(context, slot) or (is_waiting and restart.may_start_both(context.service)):
         return slot.active
     running = [task for task in slot.active if task.status.state is TaskState.RUNNING]
     return running or [task for task in slot.active if not is_unassigned(task)]
