@@ -1,6 +1,7 @@
 """Says whether a slot serves, will serve without help, or neither. Does no I/O."""
 
 import enum
+from collections.abc import Iterator
 
 from common.model.task import Task, TaskState
 from common.reason_codes import START_FAILED, Reason
@@ -32,12 +33,16 @@ def serves(context: ServiceContext, slot: Slot) -> bool:
     """Whether `slot` is known to answer requests now."""
     if slot.key in context.lingering:
         return True
-    return any(
-        is_serving(task, context.node(task.node_id))
-        and task.node_id not in context.silent_nodes()
-        and not is_crash_loop(slot, task, context.now)
-        for task in slot.active
-    )
+    silent = context.silent_nodes
+    return any(task.node_id not in silent() for task in last_known_to_serve(context, slot))
+
+
+def last_known_to_serve(context: ServiceContext, slot: Slot) -> Iterator[Task]:
+    """Yield the tasks of `slot` that serve as far as their nodes have told, silent ones too."""
+    for task in slot.active:
+        is_up = is_serving(task, context.node(task.node_id))
+        if is_up and not is_crash_loop(slot, task, context.now):
+            yield task
 
 
 def awaited_task(context: ServiceContext, slot: Slot) -> Task | None:

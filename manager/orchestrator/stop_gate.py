@@ -24,7 +24,7 @@ from common.model.node import Availability
 from common.model.task import Task, TaskState
 from common.reason_codes import NO_CAUSE, Cause, Reason
 from manager.orchestrator import group_turns, node_waits, restart, update
-from manager.orchestrator.presence import awaited_task, serves
+from manager.orchestrator.presence import awaited_task, last_known_to_serve, serves
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
@@ -123,9 +123,11 @@ class StopGate:
         return NO_CAUSE
 
     def _awaited_replica(self, last: Slot) -> Cause:
-        """Return the wait for a slot that is coming, if `last` serves."""
+        """Return the wait for a slot that is coming, if `last` serves, or may do so."""
         context = self._context
-        if not serves(context, last) or self._replaces_all_at_once():
+        # After an election, all nodes are silent. Other motives wait for the node of `last` itself.
+        may_serve = self._motive is Motive.REMOVE and any(last_known_to_serve(context, last))
+        if not (may_serve or serves(context, last)) or self._replaces_all_at_once():
             return NO_CAUSE
         for key, slot in self._task_plan.slots().items():
             if key == last.key or (key in self._stopping and self._motive is Motive.REMOVE):
