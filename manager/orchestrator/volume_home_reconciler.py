@@ -63,6 +63,11 @@ class VolumeHomeReconciler:
             if _is_given_up(event.old, event.object):
                 self._slots[event.object.service_id, event.object.slot] = None
         match event.object, event.old:
+            case Task() as task, _ if event.action == "remove":
+                # Its node may never have made the copy that was noted for it.
+                has_not_run = task.node_id and not task.status.ran_s
+                if has_not_run and local_volumes.has_local_data(task.spec):
+                    self._services[task.service_id] = None
             case Task() as task, Task() as old if task.status.state is TaskState.RUNNING:
                 # Only a task that has started shows that its node has a directory.
                 if old.status.state is not TaskState.RUNNING and local_volumes.has_data_binds(
