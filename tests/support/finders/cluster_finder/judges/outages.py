@@ -167,6 +167,9 @@ def _errors_s(history: History, spec: Spec, end: StepEnd, fault: Fault) -> float
     broken = [run for run in runs if "500" in run.release and run.up_s < NEVER]
     if not broken:
         return 0
+    verdict_s = _VERDICT_S + max(run.boot_s for run in runs)
+    if _takes_front(history, fault):
+        return verdict_s
     if fault.verb == "freeze":
         # Its update lasts longer, and so does the time until the deployment can judge it.
         since_s = max(min(run.up_s for run in broken), fault.began_s)
@@ -179,9 +182,14 @@ def _errors_s(history: History, spec: Spec, end: StepEnd, fault: Fault) -> float
     spared = [run for run in before if run not in hit]
     is_alone = bool(hit and spared) and all("500" in run.release for run in spared)
     is_ended = fault.verb in ("power-off", "shut-down")
-    if is_ended and (is_touched or (is_alone and spec.replicas is None)):
-        return _VERDICT_S + max(run.boot_s for run in runs)
-    return 0
+    return verdict_s if is_ended and (is_touched or (is_alone and spec.replicas is None)) else 0
+
+
+def _takes_front(history: History, fault: Fault) -> bool:
+    """Whether `fault` leaves no front through which a release could be checked."""
+    fronts = [run for run in history.runs if run.release == "nginx:1"]
+    served = [run for run in fronts if run.serves_at(fault.began_s - 0.1)]
+    return bool(served) and not any(run.serves_at(fault.began_s + _UNNOTICED_S) for run in fronts)
 
 
 def _takes_spare_memory(history: History, spec: Spec, end: StepEnd, fault: Fault) -> bool:
