@@ -181,6 +181,7 @@ def _replace_next(
     for slot in busy:
         if len(slot.active) > 1 and serves(context, slot):
             gate.record_stop(slot)  # as soon as its new task is prepared
+    with_way_back = context
     if context.before is not None:
         context = dataclasses.replace(context, before=None)  # these steps use the new spec
     for slot in in_update_order(context, waiting):
@@ -196,7 +197,7 @@ def _replace_next(
         if obstacle:
             held = held or obstacle
             continue
-        _replace(context, task_plan, slot, _old_tasks_to_keep(context, slot))
+        _replace(context, task_plan, slot, _old_tasks_to_keep(with_way_back, slot))
         if serves(context, slot):
             gate.record_stop(slot)
         free -= 1
@@ -404,13 +405,16 @@ def _old_tasks_to_keep(context: ServiceContext, slot: Slot) -> list[Task]:
     """Return the running tasks of `slot`, or else the starting ones.
 
     A task without a node would compete with the new task for one. So it is kept only if the new
-    spec has been tried in vain, or if it may start, too: start-first counts on the old task.
+    spec has been tried in vain, or if start-first counts on it: it has the spec to go back to.
     """
-    is_waiting = any(map(is_unassigned, slot.active))
-    if _is_going_back(context, slot) or (is_waiting and restart.may_start_both(context.service)):
+    if _is_going_back(context, slot):
         return slot.active
     running = [task for task in slot.active if task.status.state is TaskState.RUNNING]
-    return running or [task for task in slot.active if not is_unassigned(task)]
+    if kept := running or [task for task in slot.active if not is_unassigned(task)]:
+        return kept
+    if context.before is None or not restart.may_start_both(context.service):
+        return []
+    return [task for task in slot.active if not is_outdated(context.before, task)]
 
 
 def finish(
