@@ -44,14 +44,18 @@ def _returns(history: History, service: str) -> Iterator[Finding]:
             continue
         recent = history.commands_for(service, at_s - 1, at_s)
         is_named = any("--to" in command.request.options for command in recent)
-        is_undo = new.release == undone and any("service rollback" in one.line for one in recent)
+        is_ordered = any("service rollback" in one.line for one in recent)
+        is_undo = is_ordered and new.release == undone
         undone = old.release
         if is_named or is_undo or has_worked(history, service, new.release, at_s):
             continue
         # After a removal, the next release is a first one.
         removals = (when_s for name, when_s in history.removals if name == service)
         removed_s = max((when_s for when_s in removals if when_s < at_s), default=0)
-        if any(run.serves_within(removed_s, at_s) for run in history.runs_of(service)):
+        served = {r.release for r in history.runs_of(service) if r.serves_within(removed_s, at_s)}
+        if is_ordered:  # if only the release that it leaves has worked, the previous one is next
+            served.discard(old.release)
+        if served:
             is_stack = any(one.request.command.startswith("stack") for one in recent)
             kind = STACK_RETURNS if is_stack and "rollback" not in new.status else SERVICE_RETURNS
             if recent and recent[-1].request.command.startswith("stack env"):
