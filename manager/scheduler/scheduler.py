@@ -234,7 +234,7 @@ class Scheduler:
             old = event.old
             if _failed(task) and isinstance(old, Task) and not _failed(old):
                 self._nodes.record_failure(task, task.updated_at)
-        if freed:
+        if freed or _changes_claim_to_home(task, event):
             self._retry()
 
     def _note(self, task: Task) -> None:
@@ -699,6 +699,13 @@ def _stays(old: Object | None, task: Task) -> bool:
         and old.status.state.has_node
         and not task.status.state.has_ended
     )
+
+
+def _changes_claim_to_home(task: Task, event: Event) -> bool:
+    """Whether slot 1 begins or ceases to wait for a node. Meanwhile, others avoid its home."""
+    if task.slot != 1 or task.node_id or not has_local_data(task.spec):
+        return False
+    return not isinstance(event.old, Task) or event.old.desired_state is not task.desired_state
 
 
 def _is_to_do(task: Task) -> bool:
