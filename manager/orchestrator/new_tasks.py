@@ -126,10 +126,11 @@ def _without_cancelled_attempts(tasks: Sequence[Task]) -> Sequence[Task]:
 
 def _stopped_old_task(context: ServiceContext, tasks: Sequence[Task]) -> Task | None:
     """Return the old task that served beside the attempts of an update until `stack stop`."""
-    for task in reversed(tasks) if context.before is not None else ():
-        if is_task_outdated(context.service, task, context.node(task.node_id)):
-            return task if task.was_stopped else None
-    return None
+    if context.before is None:
+        return None
+    old = [t for t in tasks if is_task_outdated(context.service, t, context.node(t.node_id))]
+    # The attempts of an earlier update are old, too.
+    return next((t for t in _without_cancelled_attempts(old)[-1:] if t.was_stopped), None)
 
 
 def context_for_slot(
