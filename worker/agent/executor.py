@@ -7,10 +7,12 @@ Each container is stored with the id of its task. So the executor finds the cont
 the daemon crashes just after the creation.
 """
 
+import asyncio
 import contextlib
 import functools
 import logging
 import os
+import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol
 
@@ -250,6 +252,7 @@ class EngineExecutor:
         self._archive = archive
         self._containers: dict[str, str] | None = None  # task id -> container id
         self._proven: dict[str, object] = {}  # service id -> what last started or was tried here
+        self._start_locks = weakref.WeakValueDictionary[tuple[str, int], asyncio.Lock]()  # by slot
         self._failed_stops = PersistentFailures()
 
     def warnings(self) -> tuple[str, ...]:
@@ -378,6 +381,13 @@ class EngineExecutor:
 
     async def start(self, task: Task) -> tuple[str, ...]:
         created = self._engine.find(self._must_find(task.id))
+        if all(point.anonymous for point in inherited_files.anonymous_points(created)):
+            return await self._start(task, created)
+        # A kept volume gets another directory for the second task, once the first has mounted it.
+        async with self._start_locks.setdefault((task.service_id, task.slot), asyncio.Lock()):
+            return await self._start(task, created)
+
+    async def _start(self, task: Task, created: "Container") -> tuple[str, ...]:
         await task_journals.keep_from_predecessors(self._engine, task, created)
         created.must_restart = False
         kept_files: list[str] = []

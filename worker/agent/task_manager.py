@@ -513,6 +513,7 @@ class TaskManager:
                     self._kept_files = await self._executor.start(task)
             finally:
                 self._is_starting = False
+            self._writes.note_start()
             self._revive = False
 
     async def _report_running(self, seen: ObservedContainer) -> None:

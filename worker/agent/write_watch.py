@@ -26,6 +26,10 @@ class WriteWatch:
     def is_due(self) -> bool:
         return asyncio.get_running_loop().time() >= self._due_s
 
+    def note_start(self) -> None:
+        """A restart can give the task another directory, whose writes have yet to count."""
+        self._has_served = False
+
     async def note_serving(self, task: Task) -> None:
         if not self._has_served:
             self._has_served = True

@@ -6,6 +6,7 @@ with the files of the running one that started last.
 
 import asyncio
 import contextlib
+import datetime as dt
 import itertools
 import logging
 from collections.abc import AsyncIterator, Iterable
@@ -51,8 +52,8 @@ class KeptVolumes:
         self._volumes = volumes
         # For each volume, this has the stamps of the files that were found unchanged.
         self._checked: dict[str, dict[str, set[int]]] = {}
-        # `prepare` adds the container's id and the volume's name here before the container starts.
-        self._starting: set[tuple[str, str]] = set()
+        # Containers that are about to start with a volume, and when they have last started.
+        self._starting: dict[tuple[str, str], dt.datetime] = {}
 
     async def is_written(self, container: Container, point: MountPoint) -> bool:
         """Say whether a task has written to the volume. Unknown counts as written."""
@@ -71,9 +72,7 @@ class KeptVolumes:
         """Get the volume ready for the start of `container`. Raises ShoalError."""
         if not self._is_plain(point):
             return
-        self._starting.discard((container.id, point.name))  # if its last attempt has failed
-        async with self._open_for_start(point) as files:
-            self._starting.add((container.id, point.name))
+        async with self._open_for_start(container, point) as files:
             await run_in_thread_shielded(files.note_following, follows_image)
             if follows_image:
                 files = await self._spare_running(files, container, point)
@@ -83,12 +82,16 @@ class KeptVolumes:
         """Like `prepare`, if `container` has run before. Say whether the volume follows images."""
         if not self._is_plain(point):
             return False
-        async with self._open_for_start(point) as files:
-            created_at = container.record.created_at
-            is_latest = all(u.record.created_at < created_at for u in self._active_users(point))
-            if is_latest and files.summary.follows_image:
-                await self._make_ready(files, container, point)
-            return files.summary.follows_image
+        async with self._open_for_start(container, point) as files:
+            if not files.summary.follows_image:
+                return False
+            users, own = self._active_users(point), files
+            # After a reboot, both tasks of an update start again, in any order.
+            if all(service_id(user) == service_id(container) for user in users):
+                own = await self._spare_running(files, container, point)
+            if own is not files or users[-1:] == [container]:
+                await self._make_ready(own, container, point)
+            return True
 
     async def _make_ready(self, files: ImageFiles, container: Container, point: MountPoint) -> None:
         await self._update(files, container, point)
@@ -134,7 +137,7 @@ class KeptVolumes:
         self, container: Container, point: MountPoint, running: Container | None
     ) -> None:
         """Leave the volume to `running`, which has it at the same path. Raises ShoalError."""
-        self._starting.discard((container.id, point.name))
+        self._starting.pop((container.id, point.name), None)
         if not self._is_plain(point):
             return
         async with self._open(point) as files:
@@ -191,12 +194,16 @@ class KeptVolumes:
                 raise ShoalError(f"cannot prepare volume {point.name}: {reason}") from error
 
     @contextlib.asynccontextmanager
-    async def _open_for_start(self, point: MountPoint) -> AsyncIterator[ImageFiles]:
+    async def _open_for_start(
+        self, container: Container, point: MountPoint
+    ) -> AsyncIterator[ImageFiles]:
         """Wait for a container that has to restart, because its directory is about to go."""
+        self._starting.pop((container.id, point.name), None)  # if its last attempt has failed
         while True:
             async with self._open(point) as files:
                 leaving = next(filter(_is_leaving, self._users(point)), None)
                 if leaving is None:
+                    self._starting[container.id, point.name] = container.started_at
                     yield files
                     return
             await leaving.wait_until(lambda user: not _is_leaving(user))
@@ -326,7 +333,7 @@ class KeptVolumes:
         return [
             user
             for user in self._users(point)
-            if user.has_process or (not user.has_run and (user.id, point.name) in self._starting)
+            if user.has_process or self._starting.get((user.id, point.name)) == user.started_at
         ]
 
     def _users(self, point: MountPoint) -> list[Container]:

@@ -463,3 +463,40 @@ async def test_a_rollback_does_not_wait_for_the_files_of_an_attempt():
             cluster, "s", {"app": service | {"deploy": {"labels": ROUTE}}}
         )
         assert len(cluster.running("s_app")) == 2
+
+
+@contextlib.asynccontextmanager
+async def after_a_power_loss(is_attempt_older):
+    """Yield the task that serves and an attempt that hangs, which have both started again."""
+    async with beside_an_older_attempt("crash") as (cluster, _, _):
+        if not is_attempt_older:
+            await cluster.shoal("service update -d --force s_app")
+            await asyncio.sleep(15)
+        cluster["m1"].power_off()
+        await asyncio.sleep(5)
+        await cluster["m1"].start()
+        await asyncio.sleep(30)
+        yield cluster, *sorted(cluster.running("s_app"), key=lambda process: process.image)
+
+
+@pytest.mark.parametrize("is_attempt_older", [False, True])
+async def test_an_attempt_keeps_apart_from_the_old_task_after_a_power_loss(is_attempt_older):
+    async with after_a_power_loss(is_attempt_older) as (cluster, serving, attempt):
+        assert (serving.read("/data/page"), attempt.read("/data/page")) == ("1", "2")
+        attempt.write("/data/orders", "broken")
+        await asyncio.sleep(15)
+        await cluster.shoal("service rollback s_app")
+        await asyncio.sleep(15)
+        assert app(cluster) is serving
+        assert not serving.path("/data/orders").exists()
+        assert copies(cluster, "orders") == {".failed-release": "broken"}
+
+
+@pytest.mark.parametrize("is_attempt_older", [False, True])
+async def test_a_slow_attempt_gets_the_last_writes_after_a_power_loss(is_attempt_older):
+    async with after_a_power_loss(is_attempt_older) as (cluster, serving, attempt):
+        change_program(attempt, is_healthy=True)
+        await cluster.until(lambda: serving.is_stopping)
+        serving.write("/data/orders", "first")
+        await asyncio.sleep(15)
+        assert (app(cluster).orders, app(cluster).read("/data/page")) == ("first", "2")
