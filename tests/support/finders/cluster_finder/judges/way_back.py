@@ -66,13 +66,13 @@ def _returns(history: History, service: str) -> Iterator[Finding]:
 
 
 def _has_kept_visitors(history: History, spec: Spec) -> bool:
-    """Whether the release answers with errors, but has had the visitors ever since it was healthy.
+    """Whether the release answers with errors, but had the visitors as long as it was healthy.
 
     A route keeps it from them only while an old task passes, so not after `stop-first`.
     """
     runs = history.runs_of(spec.service)
     return "500" in spec.release and any(
-        not any(other.serves_within(run.up_s, spec.since_s) for other in runs)
+        not any(other.serves_within(run.up_s, min(run.signal_s, spec.since_s)) for other in runs)
         for run in runs
         if run.release == spec.release and run.up_s <= spec.since_s
     )
