@@ -260,9 +260,9 @@ def _unfinished_jobs(deployment: Deployment) -> list[str]:
 
 
 def way_back(target: Deployment, *, is_named: bool) -> str:
-    """Return how a user gets to the `target` of an automatic rollback.
+    """Return the advice for rolling back to `target` by hand.
 
-    That one may leave a failed job out, for which a rollback of the whole stack is refused.
+    `stack rollback` refuses a deployment whose job has failed, so that has to be deployed again.
     """
     if _unfinished_jobs(target):
         return f"deploy the files of deployment {target.number} again"

@@ -167,7 +167,7 @@ def _working_services(
 
 
 def _blameless_with_data(view: View, failed: Deployment, proven: set[str]) -> set[str]:
-    """Return the services of `failed` that have data, if another one can be to blame."""
+    """Return the services with data that are not suspected of having failed the deployment."""
     own = {step.name for step in failed.steps}
     services = [each for step in failed.steps if (each := view.get(Service, step.service_id))]
     stateful = {each.spec.name for each in services if local_volumes.is_stateful(each)}

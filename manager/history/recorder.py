@@ -41,7 +41,7 @@ class HistoryRecorder:
         self._keyring = keyring
         self._entries: tuple[TimelineEntry, ...] = ()  # the timeline entries in the file
         self._version = 0  # version of the store up to which the timeline is complete
-        self._watcher: Watcher | None = None  # while `run` runs
+        self._watcher: Watcher | None = None  # None unless the recorder is running
 
     async def load(self) -> None:
         """Load the saved timeline, if any.

@@ -702,7 +702,10 @@ def _stays(old: Object | None, task: Task) -> bool:
 
 
 def _changes_claim_to_home(task: Task, event: Event) -> bool:
-    """Whether slot 1 begins or ceases to wait for a node. Meanwhile, others avoid its home."""
+    """Whether a pending task of the first replica was added, or has another desired state.
+
+    While it is pending, the node with its volume is reserved for it, which affects other replicas.
+    """
     if task.slot != 1 or task.node_id or not has_local_data(task.spec):
         return False
     return not isinstance(event.old, Task) or event.old.desired_state is not task.desired_state

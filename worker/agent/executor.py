@@ -252,7 +252,8 @@ class EngineExecutor:
         self._archive = archive
         self._containers: dict[str, str] | None = None  # task id -> container id
         self._proven: dict[str, object] = {}  # service id -> what last started or was tried here
-        self._start_locks = weakref.WeakValueDictionary[tuple[str, int], asyncio.Lock]()  # by slot
+        # One lock for each replica: the key is the service's id and the slot's number.
+        self._start_locks = weakref.WeakValueDictionary[tuple[str, int], asyncio.Lock]()
         self._failed_stops = PersistentFailures()
 
     def warnings(self) -> tuple[str, ...]:
@@ -383,7 +384,8 @@ class EngineExecutor:
         created = self._engine.find(self._must_find(task.id))
         if all(point.anonymous for point in inherited_files.anonymous_points(created)):
             return await self._start(task, created)
-        # A kept volume gets another directory for the second task, once the first has mounted it.
+        # The old and the new task of a replica start one after the other. The second may swap the
+        # directory of their anonymous volume, so the first must have mounted it by then.
         async with self._start_locks.setdefault((task.service_id, task.slot), asyncio.Lock()):
             return await self._start(task, created)
 

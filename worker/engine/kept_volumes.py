@@ -52,7 +52,8 @@ class KeptVolumes:
         self._volumes = volumes
         # For each volume, this has the stamps of the files that were found unchanged.
         self._checked: dict[str, dict[str, set[int]]] = {}
-        # Containers that are about to start with a volume, and when they have last started.
+        # (container id, volume name) -> the container's StartedAt when its start was prepared.
+        # As long as StartedAt has that value, the start is still under way.
         self._starting: dict[tuple[str, str], dt.datetime] = {}
 
     async def is_written(self, container: Container, point: MountPoint) -> bool:

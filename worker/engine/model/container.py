@@ -150,7 +150,7 @@ class Container:
         self.backup_pauses = 0  # number of times that a backup has begun to freeze it
         self.restarted_by_user = False  # true during `docker restart`, from the stop to the start
         self.must_restart = False  # it runs without files that its predecessor has written
-        self.has_served = False  # this daemon has seen its task in state RUNNING
+        self.has_served = False  # its task has been running and ready; not kept on disk
         self.removed = False
         self.lock = asyncio.Lock()  # held while the container is started, changed or removed
         self.saving = asyncio.Lock()
