@@ -4,16 +4,21 @@ import datetime as dt
 
 import pytest
 
-from common.model.task import TaskState
+from cli.commands.cluster import drain_moves
+from common.model.task import Task, TaskState
 from common.probes import http_probe
 from common.reason_codes import NO_CAUSE
+from manager.deployments import contents
+from manager.deployments.history import list_deployments
 from manager.dispatcher.assignments.stop_barrier import StopBarrier
-from manager.orchestrator import graceful_drain, reconcile_state, replicated, update_steps
+from manager.orchestrator import graceful_drain, reconcile_state, replicated, update_steps, way_back
 from manager.orchestrator.presence import serves
 from manager.orchestrator.stop_gate import StopGate
-from manager.verdicts import progress
+from manager.verdicts import fronts, progress
 from tests.support.finders.cluster_finder import kept
 from tests.support.finders.cluster_finder.judges import data, judge, last_replica, outages, truth
+from tests.support.finders.cluster_finder.judges.progress import MISSING
+from tests.support.finders.cluster_finder.judges.way_back import SERVICE_RETURNS
 from tests.support.finders.cluster_finder.recorder import record
 from tests.support.scenarios.text_format import parse
 from worker.proxy import http_error_grace
@@ -106,6 +111,72 @@ freeze w1
 +5s shoal stack deploy --rollback-on-failure shop
 +120s thaw w1
 """
+UPDATE_AT_A_SECOND_HOME = f"""machines m1 w1
+shoal service create --name web --publish 8080:80 --update-order start-first {SHARED} web:1
+shoal node drain --wait m1
+shoal service update --image web:2 web
+"""
+DRAIN_WITH_A_MOVE = """machines m1 w1
+file compose.yaml
+    services:
+      web: {image: web:1, volumes: ["uploads:/data"]}
+    volumes: {uploads: {}}
+shoal stack deploy shop
+write shop_web /data/orders: v2
+shoal node drain --move-volumes m1
++6s shoal node activate m1
+"""
+ROLLBACK_TO_A_QUEUED_ONE = """machines m1
+file compose.yaml
+    services:
+      api: {image: api:1}
+      web: {image: web:1}
+shoal stack deploy shop
+set compose.yaml: services.api.image = api:2
++0s shoal stack deploy shop api
++2s set compose.yaml: services.web.image = web:2
++2s shoal stack deploy shop web
++4s set compose.yaml: services.web.image = web:3
++4s shoal stack deploy shop web
+set compose.yaml: services.web.image = web:4
+shoal stack deploy shop web
+shoal stack rollback shop
+"""
+CRASH_OF_A_FRONT = """machines m1
+file compose.yaml
+    services:
+      web: {image: web:1, deploy: {update_config: {order: start-first}}}
+      nginx:
+        image: nginx:1
+        depends_on: [web]
+        deploy: {replicas: 2, labels: {shoal.route: "shop.example.com:80"}}
+shoal stack deploy shop
+crash shop_nginx.1
++15s set compose.yaml: services.web.image = web:2-500
++15s shoal stack deploy --rollback-on-failure shop
+"""
+REBOOT_BESIDE_ERRORS = """machines m1 w1
+file compose.yaml
+    services:
+      web:
+        image: web:1
+        deploy: {mode: global, labels: {shoal.route: "web.example.com:80"}, update_config: {order: stop-first}}
+shoal stack deploy shop
+set compose.yaml: services.web.image = web:2-500
++0s shoal stack deploy --rollback-on-failure shop
++2s shut-down w1
++12s start w1
+"""  # noqa: E501
+FIX_OF_ERRORS = """machines m1 w1
+shoal service create --name web --publish 8080:80 {} web:1-500
+shoal service update --detach --image web:2 web
+"""
+ROLLBACK_OF_A_FIX = """machines m1
+shoal service create --name web --label shoal.route=web.example.com:80 --update-order start-first web:1
+shoal service update --image web:2-{} web
+shoal service update --image web:3 web
+shoal service rollback web
+"""  # noqa: E501
 
 
 def open_the_gate(patch):
@@ -170,6 +241,53 @@ def await_hung_nodes_for_a_minute(patch):
     patch.setattr(StopBarrier.__init__, "__defaults__", (60,))
 
 
+def move_no_volumes(patch):
+    patch.setattr(drain_moves, "carry_out", lambda *_: None)
+
+
+def restore_the_first_deployment(patch):
+    def rollback_spec(view, deployment):
+        return really_get(view, list_deployments(view, deployment.stack)[-1])
+
+    really_get = contents.rollback_spec
+    patch.setattr(contents, "rollback_spec", rollback_spec)
+
+
+def overlook_fronts_that_have_crashed(patch):
+    def routed_dependents(view, service):
+        tasks = (task for task in view.find(Task) if task.status.state is TaskState.FAILED)
+        crashed = {task.service_id for task in tasks}
+        return [front for front in really_find(view, service) if front.id not in crashed]
+
+    really_find = fronts.routed_dependents
+    patch.setattr(fronts, "routed_dependents", routed_dependents)
+
+
+def hold_updates_after_a_shutdown(seconds):
+    def plant(patch):
+        def replace_next(context, task_plan, *rest):
+            if any(reconcile_state.is_on_down_node(context, task) for task in task_plan.tasks()):
+                ends.append(context.now + dt.timedelta(seconds=seconds))
+            if ends and context.now < ends[0]:
+                task_plan.schedule_wakeup(ends[0])
+                return NO_CAUSE
+            return really_replace(context, task_plan, *rest)
+
+        ends = []
+        really_replace = update_steps._replace_next
+        patch.setattr(update_steps, "_replace_next", replace_next)
+
+    return plant
+
+
+def replace_no_task(patch):
+    patch.setattr(update_steps, "_replace_next", lambda *_: NO_CAUSE)
+
+
+def return_to_the_previous_spec(patch):
+    patch.setattr(way_back, "rollback_target", lambda service, _: service.spec)
+
+
 def kept_text(name):
     return (kept.DIRECTORY / f"{name}.txt").read_text()
 
@@ -200,6 +318,23 @@ PLANTED = {
     "drain-without-files": (DRAIN.format(""), open_the_gate, last_replica.NODE_CHANGE),
     "files-of-two-replicas": (DRAIN.format(SHARED), open_the_gate, last_replica.NODE_CHANGE),
     "update-at-home": (UPDATE_AT_HOME, stop_first_in_updates, last_replica.SUCCESSOR),
+    "update-at-a-second-home": (
+        UPDATE_AT_A_SECOND_HOME,
+        stop_first_in_updates,
+        last_replica.SUCCESSOR,
+    ),
+    # truth._of_drain
+    "no-move-follows": (
+        DRAIN_WITH_A_MOVE + "+8s shoal node drain w1",
+        move_no_volumes,
+        truth.NOT_MOVED,
+    ),
+    # truth._releases_of_deployment
+    "release-from-before-the-queue": (
+        ROLLBACK_TO_A_QUEUED_ONE,
+        restore_the_first_deployment,
+        truth.ROLLED_BACK,
+    ),
     # truth._is_followed
     "no-command-follows": (EDIT_IN_THE_QUEUE, take_a_long_pull_for_success, truth.EXIT_CODE),
     # data._silences
@@ -212,6 +347,36 @@ PLANTED = {
         outages.LATE,
     ),
     "errors-beside-a-hang": (ERRORS_BESIDE_A_HANG, await_hung_nodes_for_a_minute, outages.LATE),
+    "errors-outlast-their-verdict": (
+        REBOOT_BESIDE_ERRORS,
+        hold_updates_after_a_shutdown(85),
+        outages.LATE,
+    ),
+    # outages._takes_front
+    "another-front-serves": (CRASH_OF_A_FRONT, overlook_fronts_that_have_crashed, outages.LATE),
+    # progress._of_service
+    "errors-without-a-limit": (
+        FIX_OF_ERRORS.format("--update-order start-first"),
+        replace_no_task,
+        MISSING,
+    ),
+    "errors-that-stop-first": (
+        FIX_OF_ERRORS.format("--update-order stop-first --replicas 2 --replicas-max-per-node 1"),
+        replace_no_task,
+        MISSING,
+    ),
+    # way_back._returns
+    "an-earlier-release-has-worked": (
+        ROLLBACK_OF_A_FIX.format("unhealthy"),
+        return_to_the_previous_spec,
+        SERVICE_RETURNS,
+    ),
+    # way_back._has_kept_visitors
+    "errors-that-were-held-back": (
+        ROLLBACK_OF_A_FIX.format("500"),
+        return_to_the_previous_spec,
+        SERVICE_RETURNS,
+    ),
 }
 
 
