@@ -566,7 +566,7 @@ def _judge_update(
         judged = write(judged)
     if judged is not stored:
         context = way_back.with_way_back(context_with_service(context, judged), view)
-    return way_back.unless_files_are_touched(context, task_plan)
+    return way_back.unless_files_are_touched(context, task_plan, view)
 
 
 def _plan(context: ServiceContext, task_plan: TaskPlan, view: View) -> Service:

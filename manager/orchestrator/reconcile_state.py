@@ -6,7 +6,7 @@ number for replicated services, and the node's id for global ones.
 
 import dataclasses
 import datetime as dt
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -203,6 +203,11 @@ class TaskPlan:
                     tasks.sort(key=by_age)
             self._slots = {key: Slot(key, tuple(tasks)) for key, tasks in ordered}
         return self._slots
+
+    def all_slots(self) -> Iterator[Slot]:
+        """Yield the slots that have a task, also those that a partial plan leaves out."""
+        yield from self.slots().values()
+        yield from (slot for slot in self.slots_elsewhere() if slot.tasks)
 
 
 def slot_key(task: Task) -> SlotKey:

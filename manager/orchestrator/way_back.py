@@ -71,27 +71,37 @@ def with_way_back(context: ServiceContext, view: View) -> ServiceContext:
     return dataclasses.replace(context, before=before)
 
 
-def unless_files_are_touched(context: ServiceContext, task_plan: TaskPlan) -> ServiceContext:
+def unless_files_are_touched(
+    context: ServiceContext, task_plan: TaskPlan, view: View
+) -> ServiceContext:
     """Return `context` without `before` if no replica may go back. Nor may a new one then."""
-    if context.before is None or context.holds_spec or task_plan.is_partial:
+    before = context.before
+    if before is None or context.holds_spec or not local_volumes.writes_data(before.service):
         return context
-    slots = task_plan.slots().values()
-    touched = [has_touched_files(context, slot) for slot in slots]
-    if any(touched) and (all(touched) or _have_same_files(context.before.service, slots)):
-        return dataclasses.replace(context, before=None)
-    return context
+    touched = (has_touched_files(context, slot) for slot in task_plan.all_slots())
+    if _have_same_files(view, before.service, task_plan.all_slots()):
+        is_closed = any(touched)
+    else:
+        # A partial pass adds no slot, and each of the others answers for its own files.
+        is_closed = not task_plan.is_partial and bool(task_plan.slots()) and all(touched)
+    return dataclasses.replace(context, before=None) if is_closed else context
 
 
-def _have_same_files(service: Service, slots: Iterable[Slot]) -> bool:
-    """Whether the replicas write to one directory: on their only node, or on a file server."""
+def _have_same_files(view: View, service: Service, slots: Iterable[Slot]) -> bool:
+    """Whether the replicas write to one directory: at its home, on one node, or on a server."""
     volumes = [one for one in local_volumes.task_volumes(service, 1) if one.scope in _SHARED_SCOPES]
     has_binds = local_volumes.has_data_binds(service.spec.task_template)
+    if not (volumes or has_binds):
+        return False
     if any(not volume.is_plain for volume in volumes):
         return True
     if has_binds and sharing.policy_label(service) == ANYWHERE:
         return True
-    nodes = {node for slot in slots for node in _last_nodes(slot)}
-    return len(nodes) == 1 and bool(volumes or has_binds)
+    if sharing.volumes_holding_all_tasks(view, service):
+        return True
+    nodes = (node for slot in slots for node in _last_nodes(slot))
+    first = next(nodes, None)
+    return first is not None and all(node == first for node in nodes)
 
 
 def _last_nodes(slot: Slot) -> list[str]:

@@ -204,14 +204,23 @@ def may_go_back(view, mount, slots, settings, of=None, **more):
     container = ContainerSpec(image="1", mounts=(mount,))
     service = released("1+", "2", state="updating", container_spec=container, **settings)
     known = way_back.with_way_back(context(service, **more), view)
-    task_plan = TaskPlan(tasks_of(service, slots), of=of)
-    return way_back.unless_files_are_touched(known, task_plan).before is not None
+    task_plan = TaskPlan(tasks_of(service, slots))
+    if of is not None:
+        *others, last = task_plan.slots().values()
+        task_plan = TaskPlan(last.tasks, of=of, slots_elsewhere=lambda: others)
+    return way_back.unless_files_are_touched(known, task_plan, view).before is not None
 
 
 @pytest.mark.parametrize("case", FILES)
 def test_no_replica_goes_back_on_files_that_the_new_spec_may_have_upgraded(view, case):
     *situation, expected = FILES[case]
     assert may_go_back(view, *situation) == expected
+
+
+@pytest.mark.parametrize("case", [case for case in FILES if case != "all have"])
+def test_a_partial_pass_of_a_large_service_asks_the_other_slots(view, case):
+    *situation, expected = FILES[case]
+    assert may_go_back(view, *situation, of=60) == expected
 
 
 @pytest.mark.parametrize("more", [{"of": 60}, {"holds_spec": True}], ids=["partial", "migration"])
