@@ -15,7 +15,7 @@ import dataclasses
 import datetime as dt
 import functools
 import itertools
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Protocol
 
 from msgspec.structs import replace
@@ -326,9 +326,7 @@ class Orchestrator:
         self._trackers.pop(id, None)
         tasks = tx.find(Task, service_id=id)
         self._looked_at += len(tasks)
-        service = kept_volumes.with_anonymous_volumes(tx, self._stacks, context.service, tasks)
-        service = lasting_hostname.with_lasting_hostname(tx, self._stacks, service, tasks)
-        service = with_image_data_directory(service, tasks)
+        service = self._with_facts_of_tasks(tx, context.service, tasks)
         if service is not context.service:
             context = self._context(tx, tx.put(service), context.now)
         task_plan = TaskPlan(tasks)
@@ -340,7 +338,7 @@ class Orchestrator:
         if task_plan.awaits_other_services:
             self._stopping_later[id] = None
         left = self._write(tx, context, task_plan)
-        if task_plan.changed and self._has_stale_name(tx, context.service):
+        if task_plan.changed and self._has_stale_facts(tx, context.service):
             self._dirty[id] = None
         if task_plan.slot_count >= LARGE and context.service.spec.mode.replicated is not None:
             self._start_tracker(tx, context, task_plan, left)
@@ -348,13 +346,18 @@ class Orchestrator:
             self._dirty[id] = None  # the remaining changes are planned again in the next pass
         return task_plan.wake_at
 
-    def _has_stale_name(self, view: View, service: Service) -> bool:
-        """Whether the lasting host name is that of a replica which a scaling has just stopped."""
-        if not service.hostname:
+    def _with_facts_of_tasks(self, view: View, service: Service, tasks: Sequence[Task]) -> Service:
+        """Return `service` with what it keeps of `tasks` for their successors."""
+        service = kept_volumes.with_anonymous_volumes(view, self._stacks, service, tasks)
+        service = lasting_hostname.with_lasting_hostname(view, self._stacks, service, tasks)
+        return with_image_data_directory(service, tasks)
+
+    def _has_stale_facts(self, view: View, service: Service) -> bool:
+        """Whether this loop's own writes, whose events it ignores, have outdated those facts."""
+        if not (service.hostname or service.anonymous_volumes):
             return False
         tasks = view.find(Task, service_id=service.id)
-        named = lasting_hostname.with_lasting_hostname(view, self._stacks, service, tasks)
-        return named is not service
+        return self._with_facts_of_tasks(view, service, tasks) is not service
 
     def _start_tracker(
         self, tx: Tx, context: ServiceContext, task_plan: TaskPlan, left: list[Task]
