@@ -172,8 +172,10 @@ def _blameless_with_data(view: View, failed: Deployment, proven: set[str]) -> se
     services = [each for step in failed.steps if (each := view.get(Service, step.service_id))]
     stateful = {each.spec.name for each in services if local_volumes.is_stateful(each)}
     writing = {each.spec.name for each in services if local_volumes.writes_data(each)}
+    jobs = {each.spec.name for each in services if each.spec.mode.is_job}
+    completed = jobs & {step.name for step in failed.steps if step.is_ready and not step.is_changed}
     # No proof covers pages or later crashes, so an app with uploads can be to blame after all.
-    suspects = (own - proven) or (own - stateful) or own
+    suspects = (own - proven - completed) or (own - stateful) or own
     return (stateful | writing) - suspects
 
 

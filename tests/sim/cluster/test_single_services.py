@@ -351,12 +351,18 @@ async def test_a_named_service_that_was_not_changed_keeps_its_release_if_it_has_
     assert "Not rolled back: shop_db." in said
 
 
-async def test_an_app_with_uploads_goes_back_if_only_it_can_be_to_blame(cluster):
+@pytest.mark.parametrize("has_job", [False, True])
+async def test_an_app_with_uploads_goes_back_if_only_it_can_be_to_blame(cluster, has_job):
     def file(number):
         db = {"image": f"db:{number}", **STATEFUL}
         web = {"image": f"web:{number}", "volumes": ["data:/uploads"]}
-        return {"db": db, "web": web, "api": {"image": f"api:{number}"}}
+        stack = {"db": db, "web": web, "api": {"image": f"api:{number}"}}
+        if has_job:
+            stack["migrate"] = {"image": "migrate:1"}
+            web["depends_on"] = {"migrate": {"condition": "service_completed_successfully"}}
+        return stack
 
+    cluster.registry.push("migrate:1", JOB)
     cluster.registry.push("api:2", CRASHES)
     await release(cluster, "shop", file(1), code=0)
     await release(cluster, "shop", file(2))
