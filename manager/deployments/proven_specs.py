@@ -10,6 +10,7 @@ from common.model.deployment import Deployment
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from manager.deployments import contents, pinned_versions
+from manager.deployments.history import list_deployments
 from manager.queries.stacks import stack_objects
 from manager.specs import revisions
 from manager.store.view import View
@@ -23,7 +24,7 @@ def with_proven_specs(view: View, target: Deployment, stack: StackSpec) -> Stack
     def proven(spec: ServiceSpec) -> ServiceSpec:
         if spec.name in judged or spec.name not in services:
             return spec
-        earlier = _replacement(services[spec.name], target)
+        earlier = _replacement(view, services[spec.name], target)
         if earlier is None:
             return spec
         copy = pinned_versions.pin_service(view, contents.by_name(view, earlier), earlier)
@@ -32,10 +33,22 @@ def with_proven_specs(view: View, target: Deployment, stack: StackSpec) -> Stack
     return replace(stack, services=tuple(map(proven, stack.services)))
 
 
-def _replacement(service: Service, target: Deployment) -> ServiceSpec | None:
-    """Return the last spec that has worked, unless `service` had it when `target` began."""
-    until_then = [pair for pair in revisions.history(service) if pair[0].at <= target.created_at]
+def _replacement(view: View, service: Service, target: Deployment) -> ServiceSpec | None:
+    """Return the nearest spec that has worked, unless `service` had it when `target` began."""
+    known = revisions.history(service)
+    until_then = [pair for pair in known if pair[0].at <= target.created_at]
     for index, (revision, spec) in enumerate(until_then):
         if revision.proven_at:
             return spec if index else None
-    return None  # nothing is known
+    # Revisions of release 0.8.0 have no marks, so a missing one alone shows no failure.
+    if not until_then or not _was_left_unready(view, service, target):
+        return None
+    return next((spec for revision, spec in reversed(known) if revision.proven_at), None)
+
+
+def _was_left_unready(view: View, service: Service, target: Deployment) -> bool:
+    """Whether the last deployment of `service` before `target` has ended without it working."""
+    earlier = (one for one in list_deployments(view, target.stack) if one.number < target.number)
+    steps = (step for one in earlier for step in one.steps if step.service_id == service.id)
+    last = next(steps, None)
+    return last is not None and not last.is_ready

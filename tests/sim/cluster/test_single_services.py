@@ -222,6 +222,23 @@ async def test_no_automatic_rollback_ships_a_first_release_that_has_failed(clust
     assert "it was not rolled back" in said
 
 
+@pytest.mark.parametrize("is_automatic", [True, False])
+async def test_a_first_release_that_has_failed_does_not_return_with_the_success_of_another(
+    cluster, is_automatic
+):
+    for image in ("web:1", "api:2"):
+        cluster.registry.push(image, CRASHES)
+    file = {"web": {"image": "web:1"}, "api": {"image": "api:1"}}
+    await deploy(cluster, "shop", file, code=1)
+    await deploy(cluster, "shop api", file | {"api": {"image": "api:1", "environment": ["A=1"]}})
+    file = {"web": {"image": "web:2"}, "api": {"image": "api:2"}}
+    await deploy(cluster, "--rollback-on-failure " * is_automatic + "shop", file, code=1)
+    if not is_automatic:
+        await cluster.shoal("stack rollback shop")
+    assert await cluster.settle()
+    assert images(cluster) == ["api:1", "web:2"]
+
+
 @pytest.mark.parametrize(("added", "returns"), [("web:1", True), ("web:broken", False)])
 async def test_a_service_that_a_failed_deployment_has_added_goes_back_if_it_has_worked(
     cluster, added, returns
