@@ -177,6 +177,12 @@ shoal service update --image web:2-{} web
 shoal service update --image web:3 web
 shoal service rollback web
 """  # noqa: E501
+LATE_REBOOT_BESIDE_ERRORS = (
+    REBOOT_BESIDE_ERRORS.replace("+2s shut", "+20s shut")
+    .replace("+12s", "+30s")
+    .replace(' labels: {shoal.route: "web.example.com:80"},', "")
+    .replace("web:1\n", 'web:1\n        ports: ["8080:80"]\n')
+)
 
 
 def open_the_gate(patch):
@@ -292,6 +298,19 @@ def kept_text(name):
     return (kept.DIRECTORY / f"{name}.txt").read_text()
 
 
+def bear_errors_after_a_shutdown(patch):
+    def is_misplaced(context, task):
+        if not context.service.update_status:  # each play begins without the delay
+            patch.setattr(http_probe, "ERROR_S", usual_s)
+        elif any(map(reconcile_state.node_is_down, map(context.node, nodes))):
+            patch.setattr(http_probe, "ERROR_S", usual_s + 55)
+        nodes.add(task.node_id)
+        return really_ask(context, task)
+
+    nodes, usual_s, really_ask = set(), http_probe.ERROR_S, graceful_drain.is_misplaced
+    patch.setattr(graceful_drain, "is_misplaced", is_misplaced)
+
+
 PLANTED = {
     "scaling": (UNDONE_SCALING, remove_the_oldest_replicas, last_replica.SCALING),
     "update": (ON_W1 + GROWING_UPDATE, open_the_gate, last_replica.UPDATE),
@@ -329,6 +348,11 @@ PLANTED = {
         move_no_volumes,
         truth.NOT_MOVED,
     ),
+    "another-move-follows": (
+        DRAIN_WITH_A_MOVE + "+8s shoal node drain --move-volumes w1",
+        move_no_volumes,
+        truth.NOT_MOVED,
+    ),
     # truth._releases_of_deployment
     "release-from-before-the-queue": (
         ROLLBACK_TO_A_QUEUED_ONE,
@@ -352,7 +376,13 @@ PLANTED = {
         hold_updates_after_a_shutdown(85),
         outages.LATE,
     ),
+    "no-old-task-was-left": (LATE_REBOOT_BESIDE_ERRORS, bear_errors_after_a_shutdown, outages.LATE),
     # outages._takes_front
+    "the-front-is-back": (
+        CRASH_OF_A_FRONT.replace("replicas: 2", "replicas: 1"),
+        overlook_fronts_that_have_crashed,
+        outages.LATE,
+    ),
     "another-front-serves": (CRASH_OF_A_FRONT, overlook_fronts_that_have_crashed, outages.LATE),
     # progress._of_service
     "errors-without-a-limit": (
@@ -365,7 +395,17 @@ PLANTED = {
         replace_no_task,
         MISSING,
     ),
+    "errors-beside-a-free-node": (
+        FIX_OF_ERRORS.format("--update-order start-first --replicas-max-per-node 1"),
+        replace_no_task,
+        MISSING,
+    ),
     # way_back._returns
+    "the-same-image-has-worked": (
+        ROLLBACK_OF_A_FIX.format("unhealthy").replace("web:3", "web:1 --env-add A=1"),
+        return_to_the_previous_spec,
+        SERVICE_RETURNS,
+    ),
     "an-earlier-release-has-worked": (
         ROLLBACK_OF_A_FIX.format("unhealthy"),
         return_to_the_previous_spec,

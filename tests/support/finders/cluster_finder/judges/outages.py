@@ -168,7 +168,7 @@ def _errors_s(history: History, spec: Spec, end: StepEnd, fault: Fault) -> float
     if not broken:
         return 0
     verdict_s = _VERDICT_S + max(run.boot_s for run in runs)
-    if _takes_front(history, fault):
+    if _takes_front(history, spec, end, fault, min(run.up_s for run in broken)):
         return verdict_s
     if fault.verb == "freeze":
         # Its update lasts longer, and so does the time until the deployment can judge it.
@@ -180,16 +180,20 @@ def _errors_s(history: History, spec: Spec, end: StepEnd, fault: Fault) -> float
     is_touched = has_local_data(spec) and any("500" in run.release for run in hit)
     # Or the release has had its place elsewhere, and no old task is left to compare it with.
     spared = [run for run in before if run not in hit]
-    is_alone = bool(hit and spared) and all("500" in run.release for run in spared)
+    has_hit_old = any("500" not in run.release for run in hit)
+    is_alone = has_hit_old and bool(spared) and all("500" in run.release for run in spared)
     is_ended = fault.verb in ("power-off", "shut-down")
     return verdict_s if is_ended and (is_touched or (is_alone and spec.replicas is None)) else 0
 
 
-def _takes_front(history: History, fault: Fault) -> bool:
-    """Whether `fault` leaves no front through which a release could be checked."""
-    fronts = [run for run in history.runs if run.release == "nginx:1"]
+def _takes_front(history: History, spec: Spec, end: StepEnd, fault: Fault, up_s: float) -> bool:
+    """Whether `fault` leaves no front through which to check a release that is up at `up_s`."""
+    users = (run for run in history.runs if spec.service in end.needs.get(run.service, ()))
+    fronts = [run for run in users if run.release == "nginx:1"]
     served = [run for run in fronts if run.serves_at(fault.began_s - 0.1)]
-    return bool(served) and not any(run.serves_at(fault.began_s + _UNNOTICED_S) for run in fronts)
+    lost_s = fault.began_s + _UNNOTICED_S
+    until_s = max(lost_s, up_s - _NOTICE_S)
+    return bool(served) and not any(run.serves_within(lost_s, until_s) for run in fronts)
 
 
 def _takes_spare_memory(history: History, spec: Spec, end: StepEnd, fault: Fault) -> bool:

@@ -112,7 +112,8 @@ def _of_service(history: History, spec: Spec, end: StepEnd) -> Iterator[Finding]
         return
     # A front serves only as long as its app does.
     working = [run for run in runs if run.serves_at(end.at_s) or run.release == "nginx:1"]
-    if spec.may_lack_room:  # healthy old tasks keep their room, even if their pages are errors
+    # Healthy old tasks keep their room, even if their pages are errors.
+    if spec.may_lack_room and suitable_nodes(spec, end) <= {run.machine for run in runs}:
         working += [run for run in runs if "500" in run.release and run.release != spec.release]
     possible = possible_replicas(history, spec, end)
     if len(working) < possible:

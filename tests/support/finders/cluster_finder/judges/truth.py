@@ -90,12 +90,13 @@ def _of_drain(history: History, command: Command) -> Iterator[Finding]:
     before = history.end_before(command.began_s)
     end = history.ends[history.step_at(command.ended_s)]
     later = history.commands_within(command.ended_s, end.at_s)
-    if any("move" in one.line and one.request.arguments != [machine] for one in later):
-        return  # it may have brought the volumes back before the disks are read
+    moves = [one for one in later if "move" in one.line and one.request.arguments != [machine]]
     for spec in history.servers(before.at_s):
         if spec.replicas != 1 or history.commands_for(spec.service, end.began_s, end.at_s):
             continue
         for volume in spec.volumes:
+            if any(volume in one.output for one in moves):
+                continue  # it may have come back before the disks are read
             if all(_holders(volume, one) == [machine] for one in (before, end)):
                 yield Finding(NOT_MOVED, command.ended_s, f"only {machine} has {volume}")
 

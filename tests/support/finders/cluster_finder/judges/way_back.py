@@ -38,6 +38,7 @@ def _returns(history: History, service: str) -> Iterator[Finding]:
             continue
         at_s = new.since_s
         commands = history.commands_for(service, left_s.get(new.release, 0), at_s)
+        got_s = max(left_s.values(), default=0)  # when it has got `old.release`
         left_s[old.release] = at_s
         if any(_asks(history, command, new, left_s) for command in commands):
             undone = ""
@@ -53,7 +54,9 @@ def _returns(history: History, service: str) -> Iterator[Finding]:
         removals = (when_s for name, when_s in history.removals if name == service)
         removed_s = max((when_s for when_s in removals if when_s < at_s), default=0)
         served = {r.release for r in history.runs_of(service) if r.serves_within(removed_s, at_s)}
-        if is_ordered:  # if only the release that it leaves has worked, the previous one is next
+        # If only the spec that it leaves has worked, the previous one is next.
+        runs = (run for run in history.runs_of(service) if run.release == old.release)
+        if is_ordered and not any(run.serves_within(removed_s, got_s) for run in runs):
             served.discard(old.release)
         if served:
             is_stack = any(one.request.command.startswith("stack") for one in recent)
