@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from common.model.base import Annotations
+from common.model.service import Service
 from common.model.task import Task, TaskState, TaskStatus
 from common.reason_codes import Reason
 from common.volumes import anonymous_volumes
@@ -182,9 +183,14 @@ def has_touched_files(context: ServiceContext, slot: Slot) -> bool:
     earlier = context.before.service
     for task in reversed(slot.tasks):
         if _may_have_started(context, slot, task):
-            return not runs_same_code(task, earlier)
+            return not (runs_same_code(task, earlier) or _precedes_way_back(context.service, task))
     # The history may have lost the task that has started.
     return not any(runs_same_code(task, earlier) for task in slot.tasks)
+
+
+def _precedes_way_back(service: Service, task: Task) -> bool:
+    """Whether `task` is older than a revision that has worked, as in a slot that has no room."""
+    return any(one.proven_at and task.created_at < one.at for one in service.revisions)
 
 
 def has_never_started(task: Task) -> bool:
