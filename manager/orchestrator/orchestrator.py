@@ -403,9 +403,9 @@ class Orchestrator:
                 context, tx.put(plan_service(context, task_plan, tx, tx.put))
             )
             tracker.update_after_pass(context, task_plan)
-            tracker.fill_empty_slots(
-                context, task_plan, max(tx.remaining_capacity - len(task_plan.changed), 0)
-            )
+            room = max(tx.remaining_capacity - len(task_plan.changed), 0)
+            filling = way_back.unless_files_are_touched(context, task_plan, tx)
+            tracker.fill_empty_slots(filling, task_plan, room)
             for task in self._write(tx, context, task_plan):
                 tracker.record_task_change(task)
                 task_plan.needs_full_pass |= tx.get(Task, task.id) is None

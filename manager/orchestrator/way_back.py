@@ -78,11 +78,15 @@ def unless_files_are_touched(
     before = context.before
     if before is None or context.holds_spec or not local_volumes.writes_data(before.service):
         return context
+    if task_plan.is_partial and revisions.is_same_release(
+        before.service.spec, context.service.spec
+    ):
+        return context  # each pass of a restart or rotation would read all slots in vain
     touched = (has_touched_files(context, slot) for slot in task_plan.all_slots())
     if _have_same_files(view, before.service, task_plan.all_slots()):
         is_closed = any(touched)
     else:
-        # A partial pass adds no slot, and each of the others answers for its own files.
+        # This matters only to new slots, which have files of their own, so no partial pass asks.
         is_closed = not task_plan.is_partial and bool(task_plan.slots()) and all(touched)
     return dataclasses.replace(context, before=None) if is_closed else context
 
