@@ -73,6 +73,7 @@ from manager.orchestrator.slot_tracker import (
 )
 from manager.queries import group_majority
 from manager.scheduler.stack_rules import StackRules
+from manager.specs import revisions
 from manager.specs.outdated_tasks import is_task_outdated
 from manager.store.node_version_checks import cluster_supports
 from manager.store.store import Event, Tx, View
@@ -641,6 +642,8 @@ def _wanted(service: Service) -> tuple[object, ...]:
         service.previous_spec_version,
         service.revision is not None and service.revision.has_default_order,
         service.update_status,
+        # The proof, which ends a pass, takes the earlier spec from the slots that still have it.
+        update.is_trying_spec(service) and revisions.is_proven(service),
         service.job_status,
         service.pending_delete,
         service.volume_move,
