@@ -75,7 +75,7 @@ def narrow(
     present = contents.snapshot_stack(view, whole.name).services
     shared = own & (_shared_dependencies(failed, present, whole) | working)
     services = tuple(spec for spec in whole.services if spec.name in own - shared)
-    files = _files_of(services)
+    files = files_of(services)
     files.update((part.kind, part.name) for part in contents.unpack(failed).parts)
     attached = {each.target for spec in services for each in spec.task_template.networks}
     # The compose file and the variables keep what was deployed for the others meanwhile.
@@ -198,7 +198,7 @@ def dropped_services(view: View, spec: StackSpec) -> list[Service]:
     return [service for service in deployed if service.spec.name not in staying]
 
 
-def _files_of(services: Iterable[ServiceSpec]) -> set[tuple[str, str]]:
+def files_of(services: Iterable[ServiceSpec]) -> set[tuple[str, str]]:
     """Return the kind and the name of each secret and config that `services` use."""
     files: set[tuple[str, str]] = set()
     for container in filter(None, (spec.task_template.container_spec for spec in services)):

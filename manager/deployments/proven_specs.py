@@ -11,6 +11,8 @@ from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from manager.deployments import contents, pinned_versions
 from manager.deployments.history import list_deployments
+from manager.deployments.partial_rollbacks import files_of
+from manager.orchestrator.dependencies import dependency_names
 from manager.queries.stacks import stack_objects
 from manager.specs import revisions
 from manager.store.view import View
@@ -24,10 +26,10 @@ def with_proven_specs(view: View, target: Deployment, stack: StackSpec) -> Stack
     def proven(spec: ServiceSpec) -> ServiceSpec:
         if spec.name in judged or spec.name not in services:
             return spec
-        earlier = _replacement(view, services[spec.name], target)
-        if earlier is None:
+        other = _replacement(view, services[spec.name], target)
+        if other is None:
             return spec
-        copy = pinned_versions.pin_service(view, contents.by_name(view, earlier), earlier)
+        copy = pinned_versions.pin_service(view, contents.by_name(view, other), other)
         return replace(copy, mode=spec.mode) if copy.mode.name == spec.mode.name else copy
 
     return replace(stack, services=tuple(map(proven, stack.services)))
@@ -43,7 +45,27 @@ def _replacement(view: View, service: Service, target: Deployment) -> ServiceSpe
     # Revisions of release 0.8.0 have no marks, so a missing one alone shows no failure.
     if not until_then or not _was_left_unready(view, service, target):
         return None
-    return next((spec for revision, spec in reversed(known) if revision.proven_at), None)
+    later = next((spec for revision, spec in reversed(known) if revision.proven_at), None)
+    return later if later is not None and not _loses_a_part(view, later, target) else None
+
+
+def _loses_a_part(view: View, spec: ServiceSpec, target: Deployment) -> bool:
+    """Whether a rollback to `target` removes a service, network or file that `spec` uses."""
+    copy = contents.by_name(view, spec)
+    used = files_of([copy])
+    used |= {("network", each.target) for each in copy.task_template.networks}
+    used |= {("service", name) for name in dependency_names(copy)}
+    present = _parts(contents.snapshot_stack(view, target.stack))
+    return bool((used & present) - _parts(contents.unpack(target).stack))
+
+
+def _parts(stack: StackSpec) -> set[tuple[str, str]]:
+    return {
+        *(("service", each.name.lower()) for each in stack.services),
+        *(("network", each.name) for each in stack.networks),
+        *(("secret", each.name) for each in stack.secrets),
+        *(("config", each.name) for each in stack.configs),
+    }
 
 
 def _was_left_unready(view: View, service: Service, target: Deployment) -> bool:

@@ -239,6 +239,26 @@ async def test_a_first_release_that_has_failed_does_not_return_with_the_success_
     assert images(cluster) == ["api:1", "web:2"]
 
 
+@pytest.mark.parametrize("part", ["secrets", "networks", "depends_on"])
+async def test_a_fix_that_needs_more_than_the_target_has_goes_back_with_the_others(cluster, part):
+    for image in ("web:1", "api:2"):
+        cluster.registry.push(image, CRASHES)
+    file = {"web": {"image": "web:1"}, "api": {"image": "api:1"}}
+    await deploy(cluster, "shop", file, code=1)
+    await deploy(cluster, "shop api", file | {"api": {"image": "api:1", "environment": ["A=1"]}})
+    file = {"web": {"image": "web:2", part: ["new"]}, "api": {"image": "api:2"}}
+    project = {
+        "secrets": {"services": file, "secrets": {"new": {"file": "key"}}},
+        "networks": {"services": file, "networks": {"new": {}}},
+        "depends_on": {"services": file | {"new": {"image": "db:1"}}},
+    }
+    cluster.write({"compose.yaml": json.dumps(project[part]), "key": "key"})
+    await output_of(cluster, "stack deploy --rollback-on-failure shop", code=1)
+    await asyncio.sleep(30)
+    assert only_process(cluster, "shop_api").image == "api:1"
+    assert "web:2" not in images(cluster)
+
+
 @pytest.mark.parametrize(("added", "returns"), [("web:1", True), ("web:broken", False)])
 async def test_a_service_that_a_failed_deployment_has_added_goes_back_if_it_has_worked(
     cluster, added, returns
