@@ -66,6 +66,7 @@ from manager.specs import defaults, update_order
 from manager.specs.revisions import is_proven, last_proven
 
 _NEXT_PASS = dt.timedelta(milliseconds=10)
+_RECHECK = dt.timedelta(seconds=1)
 
 
 def begin(
@@ -258,7 +259,11 @@ def _close_surplus(context: ServiceContext, task_plan: TaskPlan) -> Cause:
             continue
         best = max(clean, key=lambda task: (task.status.state, task.created_at, task.id))
         is_tight = best.stops_first and not is_paused(context.service)
-        makes_room = tight_updates.lacks_spare_node(context, best) and gate.has_other_replica(slot)
+        lacks_node = tight_updates.lacks_spare_node(context, best)
+        makes_room = lacks_node and gate.has_other_replica(slot)
+        if lacks_node and not makes_room and task_plan.slot_count > 1:
+            # No event says that a silent node is back, or that a crash loop is over.
+            task_plan.schedule_wakeup(context.now + _RECHECK)
         is_given_up = is_unassigned(best) and _has_only_attempts(context, slot, clean)
         yields = stop_first or is_tight or makes_room or is_given_up
         replaces = best.status.state is TaskState.RUNNING or (
