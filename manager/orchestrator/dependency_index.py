@@ -50,7 +50,7 @@ class DependencyIndex:
                 if isinstance(old, Task) and event.action == "update" and _alike(task, old):
                     return {}
                 return self._dependents(task.service_annotations.name)
-            case Node() as node, Node() as old_node if node_is_down(node) != node_is_down(old_node):
+            case Node() as node, Node() as old_node if _absence(node) != _absence(old_node):
                 return dict.fromkeys(self._names)
         return {}
 
@@ -63,6 +63,10 @@ class DependencyIndex:
             ids |= dict.fromkeys(new)
             queue += [self._jobs[id] for id in new if id in self._jobs]
         return ids
+
+
+def _absence(node: Node) -> tuple[object, ...]:
+    return node_is_down(node), node.spec.availability
 
 
 def _alike(task: Task, old: Task) -> bool:
