@@ -199,6 +199,7 @@ def _replace_next(
             held = held or obstacle
             continue
         _replace(context, task_plan, slot, _old_tasks_to_keep(with_way_back, slot))
+        task_plan.schedule_wakeup(context.now + restart.PROGRESS_LIMIT)  # a hang causes no event
         if serves(context, slot):
             gate.record_stop(slot)
         free -= 1
