@@ -51,6 +51,11 @@ def name_task(service: Service, task: Task, earlier: Sequence[Task]) -> Task:
     return replace(task, spec=replace(task.spec, container_spec=named))
 
 
+def may_give_name(task: Task) -> bool:
+    """Say whether the service of the starting `task` may have to keep that task's host name."""
+    return bool(task.stack and task.slot and _generated_name(task))
+
+
 def _needs_name(service: Service) -> bool:
     container = effective_template(service).container_spec
     if container is None or not service.spec.mode.is_single or not _takes_name(service):

@@ -341,6 +341,8 @@ class Orchestrator:
         left = self._write(tx, context, task_plan)
         if task_plan.changed and self._has_stale_facts(tx, context.service):
             self._dirty[id] = None
+        if task_plan.added and context.waits_for:  # what they wait for depends on these tasks, too
+            self._dirty[id] = None
         if task_plan.slot_count >= LARGE and context.service.spec.mode.replicated is not None:
             self._start_tracker(tx, context, task_plan, left)
         elif left:
@@ -468,6 +470,8 @@ class Orchestrator:
             has_other_volumes = task.status.anonymous_volumes != old.status.anonymous_volumes
             has_other_volumes |= task.status.unwritten_volumes != old.status.unwritten_volumes
             if task.status.image_env != old.status.image_env or (has_other_volumes and task.stack):
+                self._dirty[task.service_id] = None
+            if before < state is TaskState.STARTING and lasting_hostname.may_give_name(task):
                 self._dirty[task.service_id] = None
             frees = _lets_old_stop(old, task, is_updating=task.service_id in self._updating)
             if state is before and task.desired_state is old.desired_state and not frees:
