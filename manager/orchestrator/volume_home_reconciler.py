@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from common.model.node import Node, VolumeInventory
 from common.model.service import Service
 from common.model.task import Task, TaskState
-from common.model.volume import VolumeRecord
+from common.model.volume import VolumeCopy, VolumeRecord
 from manager.control.chunked_iteration import for_each_in_chunks
 from manager.queries import nodes
 from manager.specs import local_volumes
@@ -84,9 +84,11 @@ class VolumeHomeReconciler:
                 for one in (service, old) if isinstance(old, Service) else (service,):
                     if local_volumes.has_local_data(local_volumes.effective_template(one)):
                         self._shared |= dict.fromkeys(local_volumes.volume_record_names(one))
-            case VolumeRecord() as record, VolumeRecord():
+            case VolumeRecord() as record, VolumeRecord() as old:
                 if all(copy.is_missing for copy in record.copies):
                     self._names[record.id] = None
+                # A removed node's copy is kept only in some states.
+                self._nodes |= {c.node_id: None for c in record.copies if _has_new_state(c, old)}
             case Node() as node, Node() as old:
                 if event.action == "remove" or nodes.hostname_or_id(node) != nodes.hostname_or_id(
                     old
@@ -146,6 +148,11 @@ class VolumeHomeReconciler:
 def _is_given_up(old: Task, new: Task) -> bool:
     is_ended = old.desired_state.to_run and not new.desired_state.to_run
     return is_ended and bool(new.slot) and local_volumes.has_local_data(new.spec)
+
+
+def _has_new_state(copy: VolumeCopy, old: VolumeRecord) -> bool:
+    before = old.find_copy(copy.node_id)
+    return before is not None and before.state is not copy.state
 
 
 def _has_same_mounts(old: Service, new: Service) -> bool:

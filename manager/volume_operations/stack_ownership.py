@@ -63,6 +63,8 @@ class VolumeOwnerReconciler:
                 not isinstance(old, Service) or old.spec != service.spec
             ):
                 self._note(service)
+                if isinstance(old, Service):  # it may have given up a volume
+                    self._note(old)
             case VolumeRecord() as record, _ if event.action != "remove":
                 self._names |= dict.fromkeys(
                     filter(None, (record.id, original_volume_name(record.id)))
