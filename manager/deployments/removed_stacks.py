@@ -20,7 +20,7 @@ from common.model.service import Service
 from common.model.stack import LeftoverVariables, Stack, StackSpec
 from common.model.stack_inputs import StackInputs
 from common.model.volume import VolumeRecord
-from manager.deployments import contents, history
+from manager.deployments import contents, history, pinned_versions, proven_specs
 from manager.deployments.contents import DeploymentContents
 from manager.queries import pull_credentials
 from manager.queries.stacks import has_objects, stack_objects
@@ -61,13 +61,28 @@ def retire_if_empty(tx: Tx, name: str) -> None:
 
 
 def _suspend_history(tx: Tx, name: str, readers: tuple[str, ...]) -> None:
-    for index, past in enumerate(history.list_deployments(tx, name)):
+    settled = [_with_proven_specs(tx, past) for past in history.list_deployments(tx, name)]
+    for index, past in enumerate(settled):
         kept = replace(past, is_suspended=True)
         if index == 0:
             kept = replace(kept, packed=contents.pack(_with_present_state(tx, past)))
         if past.state == RUNNING:
             kept = replace(kept, state=OVERTAKEN, finished_at=tx.now, error="the stack was removed")
         tx.put(kept if past.readers is not None else replace(kept, readers=readers))
+
+
+def _with_proven_specs(view: View, past: Deployment) -> Deployment:
+    """Store what a rollback to `past` would ship, because the proofs go with the services."""
+    stored = contents.unpack(past)
+    stack = proven_specs.with_proven_specs(view, past, stored.stack) if past.has_served else None
+    if stack is None or stack == stored.stack:
+        return past
+    return replace(
+        past,
+        packed=contents.pack(replace(stored, stack=stack)),
+        files=tuple(dict.fromkeys((*past.files, *pinned_versions.pinned_ids(stack)))),
+        images=tuple(dict.fromkeys((*past.images, *map(contents.spec_image, stack.services)))),
+    )
 
 
 def _with_present_state(view: View, last: Deployment) -> DeploymentContents:
