@@ -370,6 +370,11 @@ PLANTED = {
         bear_errors_for_longer,
         outages.LATE,
     ),
+    "errors-after-a-crash": (
+        kept_text("old-task-crashes-beside-a-release-with-errors"),
+        bear_errors_for_longer,
+        outages.LATE,
+    ),
     "errors-beside-a-hang": (ERRORS_BESIDE_A_HANG, await_hung_nodes_for_a_minute, outages.LATE),
     "errors-outlast-their-verdict": (
         REBOOT_BESIDE_ERRORS,

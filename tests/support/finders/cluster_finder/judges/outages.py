@@ -175,6 +175,11 @@ def _errors_s(history: History, spec: Spec, end: StepEnd, fault: Fault) -> float
         since_s = max(min(run.up_s for run in broken), fault.began_s)
         return _BARRIER_S * sum(since_s < run.signal_s < fault.ended_s for run in runs)
     before = [run for run in runs if run.runs_at(fault.began_s - 0.1)]
+    if fault.verb == "crash":
+        # It has ended the last old task, so the release has none to be compared with.
+        old = [run for run in before if "500" not in run.release]
+        is_last = len(old) == 1 and not old[0].runs_at(fault.began_s + 0.1)
+        return verdict_s if is_last and len(before) > 1 else 0
     hit = [run for run in before if run.machine == fault.target]
     # The old task is gone, and the replica keeps the release, which has started on its files.
     is_touched = has_local_data(spec) and any("500" in run.release for run in hit)
