@@ -5,44 +5,56 @@ that were stopped, had no replicas or were crashing before. It does judge all pa
 a release that runs and answers with errors is in no verified deployment.
 """
 
-import datetime as dt
+from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from common.model.deployment import Deployment
+from common.model.deployment import Deployment, DeploymentStep
+from common.model.network import ON_EVERY_NODE, Network
+from common.model.secret import Config, Secret
 from common.model.service import Service, ServiceSpec
 from common.model.stack import StackSpec
 from manager.deployments import contents, pinned_versions
 from manager.deployments.history import list_deployments
 from manager.deployments.partial_rollbacks import files_of
 from manager.orchestrator.dependencies import dependency_names
+from manager.orchestrator.secret_versions import with_version_ids
 from manager.queries.stacks import stack_objects
 from manager.specs import revisions
 from manager.store.view import View
 
+_KINDS: dict[str, type[Network | Secret | Config]] = {
+    "network": Network,
+    "secret": Secret,
+    "config": Config,
+}
+
 
 def with_proven_specs(view: View, target: Deployment, stack: StackSpec) -> StackSpec:
     """Return the `stack` of `target`, in which specs that have never worked are replaced."""
-    applied = {step.name: step.applied_at for step in target.steps}
+    steps = {step.name: step for step in target.steps}
     services = {each.spec.name: each for each in stack_objects(view, target.stack, Service)}
+    current_files = set(target.files).difference(pinned_versions.pinned_ids(stack))
 
     def proven(spec: ServiceSpec) -> ServiceSpec:
         if spec.name not in services:
             return spec
-        then = applied.get(spec.name) or target.created_at
-        other = _replacement(view, services[spec.name], target, then)
-        if other is None:
+        other = _replacement(view, services[spec.name], target, steps.get(spec.name))
+        if other is None or other.mode.name != spec.mode.name or _lacks_a_part(view, other, target):
             return spec
         copy = pinned_versions.pin_service(view, contents.by_name(view, other), other)
-        return replace(copy, mode=spec.mode) if copy.mode.name == spec.mode.name else copy
+        return replace(_without_pins(copy, current_files), mode=spec.mode)
 
     return replace(stack, services=tuple(map(proven, stack.services)))
 
 
 def _replacement(
-    view: View, service: Service, target: Deployment, then: dt.datetime
+    view: View, service: Service, target: Deployment, step: DeploymentStep | None
 ) -> ServiceSpec | None:
-    """Return the nearest spec that has worked, unless the one that `service` had `then` has."""
+    """Return the nearest spec that has worked, unless the one that `target` has for it has."""
+    if step is not None and not target.has_served:
+        return None  # who names a failed deployment asks for its own specs
+    then = (step and step.applied_at) or target.created_at
     listed = (revisions.current_revision(service), *reversed(service.revisions))
     had = next((revision for revision in listed if revision.at <= then), None)
     if had is None or had.proven_at:
@@ -50,25 +62,40 @@ def _replacement(
     known = revisions.history(service)
     [spec] = (spec for revision, spec in known if revision.number == had.number)
     proven = [pair for pair in known if pair[0].proven_at]
-    if not proven or any(revisions.has_same_tasks(spec, other) for _, other in proven):
-        return None  # it may have run only with other labels or update settings
+    if not proven or any(_vouches_for(other, spec, step) for _, other in proven):
+        return None
     if earlier := [other for revision, other in proven if revision.number < had.number]:
         return earlier[0]
-    _, later = proven[-1]
     # Revisions of release 0.8.0 have no marks, so a missing one alone shows no failure.
-    if not _was_left_unready(view, service, target) or _loses_a_part(view, later, target):
-        return None
-    return later
+    return proven[-1][1] if _was_left_unready(view, service, target) else None
 
 
-def _loses_a_part(view: View, spec: ServiceSpec, target: Deployment) -> bool:
-    """Whether a rollback to `target` removes a service, network or file that `spec` uses."""
+def _vouches_for(proven: ServiceSpec, spec: ServiceSpec, step: DeploymentStep | None) -> bool:
+    """Whether `spec` counts as having worked, because `proven` has."""
+    if step is None or step.was_crashing:
+        return revisions.has_same_tasks(spec, proven)
+    # The other services have got the same variables and secrets, so only new code is in doubt.
+    return contents.spec_image(spec) == contents.spec_image(proven)
+
+
+def _without_pins(copy: ServiceSpec, ids: Collection[str]) -> ServiceSpec:
+    """A pin would hide a current version of the target from `contents.rollback_spec`."""
+    return with_version_ids(
+        copy,
+        lambda reference: "" if reference.secret_id in ids else reference.secret_id,
+        lambda reference: "" if reference.config_id in ids else reference.config_id,
+    )
+
+
+def _lacks_a_part(view: View, spec: ServiceSpec, target: Deployment) -> bool:
+    """Whether `spec` uses a service, network or file that is gone after a rollback to `target`."""
     copy = contents.by_name(view, spec)
-    used = files_of([copy])
-    used |= {("network", each.target) for each in copy.task_template.networks}
+    networks = (each.target for each in copy.task_template.networks)
+    used = files_of([copy]) | {("network", name) for name in networks if name not in ON_EVERY_NODE}
+    gone = {(kind, name) for kind, name in used if not view.find(_KINDS[kind], name=name.lower())}
     used |= {("service", name) for name in dependency_names(copy)}
-    present = _parts(contents.snapshot_stack(view, target.stack))
-    return bool((used & present) - _parts(contents.unpack(target).stack))
+    removable = used & _parts(contents.snapshot_stack(view, target.stack))
+    return bool((removable | gone) - _parts(contents.unpack(target).stack))
 
 
 def _parts(stack: StackSpec) -> set[tuple[str, str]]:

@@ -77,10 +77,12 @@ def _with_proven_specs(view: View, past: Deployment) -> Deployment:
     stack = proven_specs.with_proven_specs(view, past, stored.stack) if past.has_served else None
     if stack is None or stack == stored.stack:
         return past
+    old_pins = pinned_versions.pinned_ids(stored.stack)
+    current = (id for id in past.files if id not in old_pins)
     return replace(
         past,
         packed=contents.pack(replace(stored, stack=stack)),
-        files=tuple(dict.fromkeys((*past.files, *pinned_versions.pinned_ids(stack)))),
+        files=tuple(dict.fromkeys((*current, *pinned_versions.pinned_ids(stack)))),
         images=tuple(dict.fromkeys((*past.images, *map(contents.spec_image, stack.services)))),
     )
 
