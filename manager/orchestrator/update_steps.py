@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
+from common.model.extension_labels import ROUTE
 from common.model.node import NodeState
 from common.model.service import Service, UpdateStatus
 from common.model.task import Task, TaskState
@@ -25,7 +26,7 @@ from manager.orchestrator import (
     tight_updates,
 )
 from manager.orchestrator.new_tasks import add_task, fill_slot
-from manager.orchestrator.presence import serves
+from manager.orchestrator.presence import awaited_task, serves
 from manager.orchestrator.reconcile_state import (
     ServiceContext,
     Slot,
@@ -46,6 +47,7 @@ from manager.orchestrator.update import (
     is_rebalancing,
     is_rollback,
     is_start_first,
+    keeps_old_task_on_failure,
     parallelism,
     rules_of,
     started_at,
@@ -190,6 +192,13 @@ def _replace_next(
             continue
         if _is_going_back(context, slot) and slot.active[0].id in task_plan.added:
             task_plan.schedule_wakeup(context.now + _NEXT_PASS)  # its successor has to be younger
+            free -= 1
+            continue
+        if start_first and _awaits_comparison(with_way_back, slot):
+            task_plan.schedule_wakeup(context.now + _RECHECK)
+            replica = f"{context.service.spec.name}.{slot.key}"
+            text = f"waits until replica {replica} runs again, to compare the new task with it"
+            held = held or Cause(Reason.NODE_DOWN, text)
             free -= 1
             continue
         obstacle = group_turns.update_obstacle(context, task_plan, slot)
@@ -405,6 +414,24 @@ def _is_going_back(context: ServiceContext, slot: Slot) -> bool:
     if len(slot.active) != 1 or not is_unassigned(task := slot.active[0]):
         return False
     return task.spec_version is None and any(not is_outdated(context, old) for old in slot.tasks)
+
+
+def _awaits_comparison(context: ServiceContext, slot: Slot) -> bool:
+    """Whether `slot` has lost an attempt, and the task that has the earlier spec still starts.
+
+    A route or a front can keep errors from the visitors only beside an old task that answers.
+    """
+    service, before = context.service, context.before
+    if before is None or not keeps_old_task_on_failure(service) or serves(context, slot):
+        return False
+    task = awaited_task(context, slot)
+    if task is None or is_outdated(before, task):
+        return False
+    recent = (other for other in slot.tasks if other.created_at >= started_at(service))
+    if any(map(has_exited, recent)):
+        return False  # a migration may have left the earlier spec unable to start
+    has_tried = any(not is_outdated(context, other) for other in slot.tasks)
+    return has_tried and (ROUTE in service.spec.labels or context.has_front(service))
 
 
 def _old_tasks_to_keep(context: ServiceContext, slot: Slot) -> list[Task]:
