@@ -298,6 +298,10 @@ def kept_text(name):
     return (kept.DIRECTORY / f"{name}.txt").read_text()
 
 
+def await_no_comparison(patch):
+    patch.setattr(update_steps, "_awaits_comparison", lambda context, slot: False)
+
+
 def bear_errors_after_a_shutdown(patch):
     def is_misplaced(context, task):
         if not context.service.update_status:  # each play begins without the delay
@@ -373,6 +377,11 @@ PLANTED = {
     "errors-after-a-crash": (
         kept_text("old-task-crashes-beside-a-release-with-errors"),
         bear_errors_for_longer,
+        outages.LATE,
+    ),
+    "the-attempt-does-not-wait": (
+        kept_text("node-is-lost-with-both-tasks-of-a-release-with-errors"),
+        await_no_comparison,
         outages.LATE,
     ),
     "errors-beside-a-hang": (ERRORS_BESIDE_A_HANG, await_hung_nodes_for_a_minute, outages.LATE),

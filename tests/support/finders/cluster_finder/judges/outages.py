@@ -7,7 +7,7 @@ A step may take a service down for as long as its commands alone do, plus each f
 import dataclasses
 from collections.abc import Iterator
 
-from tests.support.finders.cluster_finder.history import NEVER, Fault, History, Spec, StepEnd
+from tests.support.finders.cluster_finder.history import NEVER, Fault, History, Run, Spec, StepEnd
 from tests.support.finders.cluster_finder.judges import last_replica
 from tests.support.finders.cluster_finder.judges.expectations import (
     Finding,
@@ -30,6 +30,7 @@ _DETECTION_S = 3
 _UNNOTICED_S = 1.7  # until a heartbeat is overdue, and a stop that was ordered before then shows
 _RESTART_S = 6
 _BARRIER_S = 10  # a stop waits at most so long for a node that hangs
+_LOSSES = ("power-off", "shut-down", "cut-off")
 _VERDICT_S = 37  # until errors of a new task have failed its deployment, with `monitor`
 
 
@@ -163,7 +164,8 @@ def _cost_s(
 
 def _errors_s(history: History, spec: Spec, end: StepEnd, fault: Fault) -> float:
     """Return for how much longer `fault` gives the visitors to a release that answers 500."""
-    runs = [run for run in history.runs_of(spec.service) if run.runs_within(end.began_s, end.at_s)]
+    from_s = end.began_s - 0.1  # the step may begin with the fault
+    runs = [run for run in history.runs_of(spec.service) if run.runs_within(from_s, end.at_s)]
     broken = [run for run in runs if "500" in run.release and run.up_s < NEVER]
     if not broken:
         return 0
@@ -187,8 +189,20 @@ def _errors_s(history: History, spec: Spec, end: StepEnd, fault: Fault) -> float
     spared = [run for run in before if run not in hit]
     has_hit_old = any("500" not in run.release for run in hit)
     is_alone = has_hit_old and bool(spared) and all("500" in run.release for run in spared)
+    if has_hit_old and fault.verb in _LOSSES and _is_up_first(runs, broken, fault):
+        return verdict_s
     is_ended = fault.verb in ("power-off", "shut-down")
     return verdict_s if is_ended and (is_touched or (is_alone and spec.replicas is None)) else 0
+
+
+def _is_up_first(runs: list[Run], broken: list[Run], fault: Fault) -> bool:
+    """Whether the release has started before the old tasks' successors, and is up beside none."""
+    first = min(broken, key=lambda run: run.up_s)
+    old = [run for run in runs if "500" not in run.release]
+    return fault.began_s < first.up_s and not any(
+        run.serves_at(first.up_s) or fault.began_s < run.started_s < first.started_s + 1
+        for run in old
+    )
 
 
 def _takes_front(history: History, spec: Spec, end: StepEnd, fault: Fault, up_s: float) -> bool:
