@@ -424,6 +424,8 @@ def _awaits_comparison(context: ServiceContext, slot: Slot) -> bool:
     service, before = context.service, context.before
     if before is None or not keeps_old_task_on_failure(service) or serves(context, slot):
         return False
+    if any(is_on_down_node(context, task) for task in slot.active):
+        return False  # nothing starts with the earlier spec during a loss grace
     task = awaited_task(context, slot)
     if task is None or is_outdated(before, task):
         return False
