@@ -51,6 +51,7 @@ class Process:
         self.program: Program = machine.cluster.registry.program_of(container.image_id)
         self.signals: list[int] = []
         self.is_stopping = False
+        self.was_up_at_stop = False
         self.has_seen_owner_stop = False
         self.exit_code: int | None = None
         self.kept: Process | None = None  # the task to which a front has a connection
@@ -191,6 +192,7 @@ class Process:
         if number == signal.SIGKILL:
             self.exit(128 + number)
         elif number in _STOP_SIGNALS:
+            self.was_up_at_stop |= self.is_up
             self.is_stopping = True
             for sidecar in self._sidecars():
                 sidecar.has_seen_owner_stop |= sidecar.is_running

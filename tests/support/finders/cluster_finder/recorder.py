@@ -143,7 +143,8 @@ class _Recorder:
         now_s = self._now()
         self._note_starts()
         for process, run in list(self._open.items()):
-            if process.is_up and process.program.is_healthy:
+            # It may have passed a health check between two samples.
+            if (process.is_up or process.was_up_at_stop) and process.program.is_healthy:
                 run.up_s = min(run.up_s, now_s)
             if process.signals:
                 run.signal_s = min(run.signal_s, now_s, process.ended_s or NEVER)
