@@ -11,7 +11,14 @@ from common.reason_codes import NO_CAUSE
 from manager.deployments import contents
 from manager.deployments.history import list_deployments
 from manager.dispatcher.assignments.stop_barrier import StopBarrier
-from manager.orchestrator import graceful_drain, reconcile_state, replicated, update_steps, way_back
+from manager.orchestrator import (
+    graceful_drain,
+    reconcile_state,
+    replicated,
+    restart,
+    update_steps,
+    way_back,
+)
 from manager.orchestrator.presence import serves
 from manager.orchestrator.stop_gate import StopGate
 from manager.verdicts import fronts, progress
@@ -298,6 +305,10 @@ def kept_text(name):
     return (kept.DIRECTORY / f"{name}.txt").read_text()
 
 
+def start_no_old_task_beside_an_attempt(patch):
+    patch.setattr(restart, "may_start_both", lambda service: False)
+
+
 def await_no_comparison(patch):
     patch.setattr(update_steps, "_awaits_comparison", lambda context, slot: False)
 
@@ -368,6 +379,14 @@ PLANTED = {
     # data._silences
     "within-the-loss-grace": (CUT_OFF_MANAGER, overlook_the_loss_grace, data.TWO_WRITERS),
     "another-node-is-cut-off": (CUT_OFF_BYSTANDER, start_first_in_drains, data.TWO_WRITERS),
+    # outages._cost_s
+    "crash-beside-an-attempt-without-files": (
+        kept_text("old-task-crashes-beside-an-attempt-on-shared-files").replace(
+            "        volumes: ['/mnt/shared:/data']\n", ""
+        ),
+        start_no_old_task_beside_an_attempt,
+        outages.LATE,
+    ),
     # outages._errors_s
     "errors-after-a-reboot": (
         kept_text("reboot-during-a-release-with-errors"),

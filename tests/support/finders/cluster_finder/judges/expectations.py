@@ -121,7 +121,8 @@ def _has_home(history: History, spec: Spec, end: StepEnd, suitable: set[str]) ->
         return home in suitable
     # Its new home is any other node, so all of those have to suit it.
     last = moves[-1]
-    has_moved = last.exit_code == 0 and last.request.arguments == [home]
+    was_there = history.spec(spec.service, last.began_s) is not None  # no service, no move
+    has_moved = was_there and last.exit_code == 0 and last.request.arguments == [home]
     return has_moved and suitable >= end.nodes.keys() - {home}
 
 

@@ -135,7 +135,10 @@ def _cost_s(
     is_big = any("big" in run.release for run in runs)
     start_s = max(run.boot_s + run.stop_s for run in runs) + PULL_S * is_big
     if fault.verb == "crash":
-        return _RESTART_S + start_s
+        # An attempt has started on the replica's files, which keeps it until it has failed.
+        is_hanging = any("unhealthy" in run.release and run.runs_at(fault.began_s) for run in runs)
+        is_touched = is_hanging and (has_local_data(spec) or spec.has_shared_files)
+        return start_s + (_VERDICT_S if is_touched else _RESTART_S)
     whole_s = fault.ended_s - fault.began_s + _FAILOVER_S + start_s
     if _costs_quorum(history, end, fault) or _lacks_other_node(history, spec, end):
         return whole_s
