@@ -84,6 +84,8 @@ def _judge_stop(history: History, run: Run, spec: Spec, at_s: float) -> Iterator
     parallelism = spec.rollback_parallelism if "rollback" in spec.status else spec.parallelism
     if motive in (UPDATE, GLOBAL_UPDATE) and not 0 < parallelism < slots:
         return  # the user has asked for all replicas at once
+    if _seems_served(history, spec, at_s):
+        return
     if coming and not recent and motive:
         yield Finding(motive, at_s, f"{run} stops, while {listed(coming)} starts")
     # A global service cannot wait for a node that has gone down since the stop before.
@@ -91,7 +93,7 @@ def _judge_stop(history: History, run: Run, spec: Spec, at_s: float) -> Iterator
     gone = {fault.target for fault in faults if fault.verb == "shut-down"}
     together = (other for other in recent if _is_same_batch(history, run, other, spec))
     batch = [other for other in together if other.machine not in gone]
-    if batch and motive in (UPDATE, GLOBAL_UPDATE) and not _seems_served(history, spec, at_s):
+    if batch and motive in (UPDATE, GLOBAL_UPDATE):
         yield Finding(BATCH, at_s, f"{listed([run, *batch])} stop, of {slots} replicas")
 
 
