@@ -226,3 +226,14 @@ def test_a_partial_pass_of_a_large_service_asks_the_other_slots(view, case):
 @pytest.mark.parametrize("more", [{"of": 60}, {"holds_spec": True}], ids=["partial", "migration"])
 def test_the_earlier_spec_stays_where_the_slots_do_not_decide(view, more):
     assert may_go_back(view, OWN, [task("n1")], {}, **more)
+
+
+def test_a_return_to_the_same_release_has_no_way_back_on_files_of_the_one_between(view):
+    container = ContainerSpec(image="1", mounts=(VOLUME,))
+    service = released("1+", "2", state="paused", container_spec=container)
+    again = with_template(service.previous_spec, force_update=1)
+    service = in_state(changed(service, again), "updating")
+    known = way_back.with_way_back(context(service), view)
+    task_plan = TaskPlan(tasks_of(service, [task("n1", image="2"), task("n1", image="1")]))
+    assert known.before is not None
+    assert way_back.unless_files_are_touched(known, task_plan, view).before is None
