@@ -18,7 +18,7 @@ from cli.output.views.local_volumes import is_unknown_api_path
 from cli.waiting.service_progress import raise_unless_ready
 from cli.waiting.stack_progress import wait_deployed
 from cli.waiting.volume_move import VolumeMoveWatcher
-from common.model.extension_labels import STACK
+from common.model.extension_labels import ROUTE, STACK
 
 WAIT_S = 300.0  # for the other services, once the restored ones run
 _PAUSED = ("paused", "rollback_paused")
@@ -136,7 +136,7 @@ def recover(
         return
     click.echo(f"The volumes of {name} are restored{but}.")
     click.echo(
-        f"Warning: not checked, because an update had failed before: "
+        f"Warning: not checked, because they had failed before: "
         f"{fmt.truncated_list(sorted(broken))}; see: shoal why",
         err=True,
     )
@@ -147,11 +147,10 @@ def _broken_before(client: Client, restored: Collection[str]) -> set[str]:
     services = client.get("/services")
     stack_of = {one["Spec"]["Name"]: _stack_of(one["Spec"]) for one in services}
     stacks = {stack_of.get(name) for name in restored} - {None}
-    failed: set[str] = {
-        problem["Name"]
-        for problem in (client.get("/shoal/problems") if stacks else ())
-        if (problem["Kind"], problem["Severity"]) == ("stack", "error")
-    }
+    problems = client.get("/shoal/problems") if stacks else []
+    errors = [problem for problem in problems if problem["Severity"] == "error"]
+    failed = {problem["Name"] for problem in errors if problem["Kind"] == "stack"}
+    crashing = {one["Name"] for one in errors if one.get("TaskErrors") and not one.get("CausedBy")}
     broken = {name for stack in failed if stack in stacks for name in _last_changed(client, stack)}
     for service in services:
         name = service["Spec"]["Name"]
@@ -159,7 +158,10 @@ def _broken_before(client: Client, restored: Collection[str]) -> set[str]:
         # The update of a restored service may only have waited for its volume.
         has_reason = name in restored or service.get("StoppedAt")
         is_stuck = state in _PAUSED or (state == "updating" and not has_reason)
-        if is_stuck and (name in restored or stack_of[name] in stacks):
+        # A route is always checked: it alone shows whether the site works.
+        has_route = ROUTE in (service["Spec"].get("Labels") or {})
+        crashes = name in crashing and name not in restored and not has_route
+        if (is_stuck or crashes) and (name in restored or stack_of[name] in stacks):
             broken.add(name)
     return broken
 
