@@ -207,7 +207,7 @@ class TaskPlan:
     def all_slots(self) -> Iterator[Slot]:
         """Yield the slots that have a task, also those that a partial plan leaves out."""
         yield from self.slots().values()
-        yield from (slot for slot in self.slots_elsewhere() if slot.tasks)
+        yield from self.slots_elsewhere()
 
 
 def slot_key(task: Task) -> SlotKey:

@@ -57,7 +57,7 @@ class SlotTracker:
         self._missing = 0  # number of new slots to fill, beginning with `_next`
         slots = task_plan.slots()
         self.size = len(slots)  # number of slots of the service
-        self._last = next(reversed(slots), 0)
+        self._last = _highest(slots)  # scaling down may leave gaps below it
         self._follow(context, task_plan)
         # Empty slots that the service no longer needs. Later passes do not check them.
         self._vacant = {
@@ -93,7 +93,7 @@ class SlotTracker:
                 found._vacant.add(key)
             if not count % STEP:
                 yield
-        found.size = len(groups)
+        found.size, found._last = len(groups), _highest(groups)
         return found if filled == defaults.replicas(service.spec) else None
 
     def set_missing_slots(self, missing: int, filled: int) -> bool:
@@ -187,8 +187,9 @@ class SlotTracker:
         self._busy = busy.difference(keys)  # `update_after_pass` adds the others again
 
         def slots_elsewhere() -> Iterator[Slot]:
-            others = (key for key in range(1, self.size + 1) if key not in keys)
-            return (Slot(key, tuple(_tasks(view, context, key))) for key in others)
+            others = (key for key in range(1, self._last + 1) if key not in keys)
+            slots = (Slot(key, tuple(_tasks(view, context, key))) for key in others)
+            return (slot for slot in slots if slot.tasks)
 
         return TaskPlan(tasks, self.size, len(self._busy), slots_elsewhere)
 
@@ -217,6 +218,7 @@ class SlotTracker:
             fill_slot(context, task_plan, number, None)
         self._next, self._missing = self._next + count, self._missing - count
         self.size += count
+        self._last += count
 
     def update_after_pass(self, context: ServiceContext, task_plan: TaskPlan) -> None:
         """Update the tracker after a pass with `task_plan`.
@@ -309,6 +311,10 @@ def _basis(context: ServiceContext) -> tuple[object, ...]:
         context.waits_for,
         context.update_waits_for,
     )
+
+
+def _highest(keys: Iterable[SlotKey]) -> int:
+    return max((key for key in keys if isinstance(key, int)), default=0)
 
 
 def _tasks(view: View, context: ServiceContext, key: SlotKey) -> list[Task]:

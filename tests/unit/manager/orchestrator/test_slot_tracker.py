@@ -8,10 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from common.model.node import Availability, Node, NodeState
-from common.model.service import UpdateConfig
+from common.model.service import ReplicatedService, ServiceMode, UpdateConfig
 from common.model.task import SECOND, Task, TaskState
 from common.reason_codes import Reason
-from manager.orchestrator import orchestrator, update_steps
+from manager.orchestrator import orchestrator, replicated, update_steps
+from manager.orchestrator.slot_tracker import SlotTracker
 from manager.store.store import View
 from tests.support.fakes.fake_agents import image_of, running
 from tests.unit.manager.orchestrator.conftest import World
@@ -167,3 +168,32 @@ async def test_an_update_spares_the_last_serving_replica_of_a_large_service(worl
     await world.put(*rebooted)
     await asyncio.sleep(90)
     assert world.images(web)[:3] == ["web:2", "web:1", "web:2"]
+
+
+@pytest.mark.parametrize("change", ["none", "new leader", "more replicas"])
+async def test_a_partial_plan_knows_all_slots(world: World, monkeypatch, change: str) -> None:
+    def next_plan(*arguments):
+        plan = really_plan(*arguments)
+        seen.append(sorted(slot.key for slot in plan.all_slots()))
+        return plan
+
+    count, gap = orchestrator.LARGE, 0 if change == "more replicas" else 5
+    web = await world.create(replicas=count + gap)
+    await world.all_running(web, count + gap)
+    restarting = {"reason_code": Reason.RESTARTING.value}
+    first = [task for task in world.tasks() if task.slot <= gap]
+    await world.put(*(replace(task, status=replace(task.status, **restarting)) for task in first))
+    if change == "more replicas":
+        monkeypatch.setattr(replicated, "NEW_PER_PASS", 2)
+        count += 10
+    await world.update(web, mode=ServiceMode(replicated=ReplicatedService(replicas=count)))
+    await asyncio.sleep(60)
+    if change == "new leader":
+        await world.leader.kill()
+        world.leader.start()
+        await asyncio.sleep(60)
+    seen, really_plan = [], SlotTracker.next_plan
+    monkeypatch.setattr(SlotTracker, "next_plan", next_plan)
+    await world.crash(running(world.tasks())[0])
+    await asyncio.sleep(60)
+    assert seen[-1] == list(range(gap + 1, gap + count + 1))
