@@ -396,7 +396,9 @@ class Deployments:
             texts += protection_warnings.warnings(before, view, services)
             texts += plain_paths.warnings(view, services)
             texts += volume_renewal.warnings(before, request, services, deployment.rollback_to)
-            if not deployment.rollback_to:
+            if deployment.rollback_to:
+                texts += proven_specs.warnings(before, deployment)
+            else:
                 texts += data_losses.warnings(before, spec)
                 texts += unchecked_releases.warnings(view, spec)
             if deployment.state != RUNNING:  # a running one reports these at its end

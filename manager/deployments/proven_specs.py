@@ -1,11 +1,11 @@
-"""Keeps a rollback from shipping a release of its target that has never worked. Does no I/O.
+"""Keeps a rollback from deploying a spec of its target that has never worked. Does no I/O.
 
 A deployment stores all services, but its success says nothing about those that it has left out, or
 that were stopped, had no replicas or were crashing before. It does judge all pages of the stack, so
 a release that runs and answers with errors is in no verified deployment.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 from msgspec.structs import replace
 
@@ -23,6 +23,7 @@ from manager.queries.stacks import stack_objects
 from manager.specs import revisions
 from manager.store.view import View
 
+_Part = tuple[str, str]  # the kind and name of a service, network, secret or config
 _KINDS: dict[str, type[Network | Secret | Config]] = {
     "network": Network,
     "secret": Secret,
@@ -32,20 +33,48 @@ _KINDS: dict[str, type[Network | Secret | Config]] = {
 
 def with_proven_specs(view: View, target: Deployment, stack: StackSpec) -> StackSpec:
     """Return the `stack` of `target`, in which specs that have never worked are replaced."""
-    steps = {step.name: step for step in target.steps}
-    services = {each.spec.name: each for each in stack_objects(view, target.stack, Service)}
+    replacements = _usable_replacements(view, target, stack)
     current_files = set(target.files).difference(pinned_versions.pinned_ids(stack))
 
     def proven(spec: ServiceSpec) -> ServiceSpec:
-        if spec.name not in services:
-            return spec
-        other = _replacement(view, services[spec.name], target, steps.get(spec.name))
-        if other is None or other.mode.name != spec.mode.name or _lacks_a_part(view, other, target):
+        if (other := replacements.get(spec.name)) is None:
             return spec
         copy = pinned_versions.pin_service(view, contents.by_name(view, other), other)
         return replace(_without_pins(copy, current_files), mode=spec.mode)
 
     return replace(stack, services=tuple(map(proven, stack.services)))
+
+
+def warnings(before: View, rollback: Deployment) -> Iterator[str]:
+    """Name the services to which `rollback` gives another spec than its target has."""
+    deployments = list_deployments(before, rollback.stack)
+    for target in (one for one in deployments if one.number == rollback.rollback_to):
+        replacements = _usable_replacements(before, target, contents.unpack(target).stack)
+        for name in (step.name for step in rollback.steps if step.name in replacements):
+            yield (
+                f"{name} gets a spec that has worked, instead of that of deployment "
+                f"{target.number}; see: shoal service history {name}"
+            )
+
+
+def _usable_replacements(
+    view: View, target: Deployment, stack: StackSpec
+) -> dict[str, ServiceSpec]:
+    """Return the specs that replace those of `stack`, by name."""
+    steps = {step.name: step for step in target.steps}
+    modes = {spec.name: spec.mode.name for spec in stack.services}
+    found = {
+        service.spec.name: other
+        for service in stack_objects(view, target.stack, Service)
+        if service.spec.name in modes
+        if (other := _replacement(view, service, target, steps.get(service.spec.name)))
+        if other.mode.name == modes[service.spec.name]
+    }
+    if not found:
+        return {}
+    present = _parts(contents.snapshot_stack(view, target.stack))
+    kept = _parts(contents.unpack(target).stack)
+    return {name: spec for name, spec in found.items() if _needs(view, spec, present) <= kept}
 
 
 def _replacement(
@@ -87,18 +116,20 @@ def _without_pins(copy: ServiceSpec, ids: Collection[str]) -> ServiceSpec:
     )
 
 
-def _lacks_a_part(view: View, spec: ServiceSpec, target: Deployment) -> bool:
-    """Whether `spec` uses a service, network or file that is gone after a rollback to `target`."""
+def _needs(view: View, spec: ServiceSpec, present: set[_Part]) -> set[_Part]:
+    """Return what `spec` uses, and finds after a rollback only if the target has it.
+
+    `present` has the parts of the stack, which a rollback may remove.
+    """
     copy = contents.by_name(view, spec)
     networks = (each.target for each in copy.task_template.networks)
     used = files_of([copy]) | {("network", name) for name in networks if name not in ON_EVERY_NODE}
     gone = {(kind, name) for kind, name in used if not view.find(_KINDS[kind], name=name.lower())}
     used |= {("service", name) for name in dependency_names(copy)}
-    removable = used & _parts(contents.snapshot_stack(view, target.stack))
-    return bool((removable | gone) - _parts(contents.unpack(target).stack))
+    return (used & present) | gone
 
 
-def _parts(stack: StackSpec) -> set[tuple[str, str]]:
+def _parts(stack: StackSpec) -> set[_Part]:
     return {
         *(("service", each.name.lower()) for each in stack.services),
         *(("network", each.name) for each in stack.networks),

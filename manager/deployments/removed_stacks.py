@@ -72,7 +72,7 @@ def _suspend_history(tx: Tx, name: str, readers: tuple[str, ...]) -> None:
 
 
 def _with_proven_specs(view: View, past: Deployment) -> Deployment:
-    """Store what a rollback to `past` would ship, because the proofs go with the services."""
+    """Store the specs of a rollback to `past`. Only the services record which ones have worked."""
     stored = contents.unpack(past)
     stack = proven_specs.with_proven_specs(view, past, stored.stack) if past.has_served else None
     if stack is None or stack == stored.stack:

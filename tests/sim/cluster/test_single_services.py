@@ -424,6 +424,19 @@ async def test_a_dependency_that_has_never_worked_goes_back(cluster):
     assert images(cluster) == ["api:1", "db:1", "web:1"]
 
 
+async def test_a_rollback_names_the_service_that_gets_another_spec(cluster):
+    cluster.registry.push("web:2", CRASHES)
+    await release(cluster, "shop", with_database(db=1, web=1, api=1), code=0)
+    await cluster.shoal("service scale shop_web=0")
+    await release(cluster, "shop", with_database(db=1, web=2, api=2), code=0)
+    await cluster.shoal("service scale -d shop_web=1")
+    await release(cluster, "shop", with_database(db=1, web=3, api=3), code=0)
+    said = await output_of(cluster, "stack rollback --accept-losses shop")
+    assert "shop_web gets a spec that has worked, instead of that of deployment 2" in said
+    assert "shop_api gets a spec" not in said
+    assert "gets a spec" not in await output_of(cluster, "stack rollback --to 1 shop")
+
+
 async def test_a_correction_takes_back_the_dependency_that_it_has_taken_over(cluster):
     cluster.registry.push("web:2", Program(is_healthy=False))
     cluster.registry.push("web:3", CRASHES)
