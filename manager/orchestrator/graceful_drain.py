@@ -62,7 +62,8 @@ def defer_task_stops(
     spared: frozenset[str] = frozenset()
     if drained and dependencies.runs_to_completion(view, service):
         spared = frozenset(task.id for task in drained)
-        task_plan.awaits_other_services |= not service.spec.mode.is_job  # its dependents may go
+        # It runs to completion only as long as another service depends on that.
+        task_plan.awaits_other_services |= not service.spec.mode.is_job
     elif drained and context.group is not None:  # a member never runs twice: the others serve
         spared = group_turns.kept_on_drained_nodes(context, task_plan, drained)
     elif not is_proxy(service.spec):

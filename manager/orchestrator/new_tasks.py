@@ -191,7 +191,7 @@ def has_touched_files(context: ServiceContext, slot: Slot) -> bool:
 def _precedes_way_back(service: Service, task: Task) -> bool:
     """Whether `task` is older than a revision that has worked, as in a slot that has no room.
 
-    A rollback brings an earlier proof along, and may not have reached the slot of `task`.
+    The revision of a rollback has worked before it begins, and may not have reached this slot.
     """
     proven = ((one.at, one.proven_at) for one in service.revisions if one.proven_at)
     return any(task.created_at < began_at <= proven_at for began_at, proven_at in proven)

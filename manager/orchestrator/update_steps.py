@@ -417,7 +417,7 @@ def _is_going_back(context: ServiceContext, slot: Slot) -> bool:
 
 
 def _awaits_comparison(context: ServiceContext, slot: Slot) -> bool:
-    """Whether `slot` has lost an attempt, and the task that has the earlier spec still starts.
+    """Whether the new task of `slot` is gone, and a task with the previous spec still starts.
 
     A route or a front can keep errors from the visitors only beside an old task that answers.
     """
