@@ -115,8 +115,8 @@ def _has_left_a_page_failing(snapshot: ClusterSnapshot, release: Deployment) -> 
     ended_at = readings.pages.at - (snapshot.now - release.finished_at).total_seconds()
     members = {step.service_id for step in release.steps}
     pages = (page for page in readings.watched if page.service_id in members and page.tasks)
-    results = filter(None, (readings.pages.results.get(page.name) for page in pages))
-    return any(result.failures and result.failing_since <= ended_at for result in results)
+    failures = readings.pages.first_failures
+    return any(page.name in failures and failures[page.name] <= ended_at for page in pages)
 
 
 def _is_repaired(view: View, step: DeploymentStep) -> bool:

@@ -35,6 +35,7 @@ class ProbeReadings(Generic[R]):
     at: float
     results: Mapping[str, Result[R]]
     silent_s: Mapping[str, float]  # for how long a newer probe has been unanswered
+    first_failures: Mapping[str, float]  # since the last success, also across a time without tasks
 
 
 @dataclasses.dataclass(eq=False, slots=True)
@@ -48,6 +49,7 @@ class SharedProbes(Generic[R]):
 
     def __init__(self, spawn: Spawn, is_failure: Callable[[R], bool]) -> None:
         self.results: dict[str, Result[R]] = {}
+        self._first_failures: dict[str, float] = {}
         self._spawn = spawn
         self._is_failure = is_failure
         self._has_news = asyncio.Event()
@@ -72,7 +74,7 @@ class SharedProbes(Generic[R]):
 
     def read(self, *, with_silence: bool = False) -> ProbeReadings[R]:
         silent_s = {name: self.silent_s(name) for name in self._flights} if with_silence else {}
-        return ProbeReadings(loop_time(), dict(self.results), silent_s)
+        return ProbeReadings(loop_time(), dict(self.results), silent_s, dict(self._first_failures))
 
     def silent_s(self, name: str) -> float:
         """Return for how long a probe that is newer than the result has been unanswered, or 0."""
@@ -88,6 +90,9 @@ class SharedProbes(Generic[R]):
 
     def keep_only(self, names: Container[str]) -> None:
         self.results = {name: result for name, result in self.results.items() if name in names}
+        self._first_failures = {
+            name: at for name, at in self._first_failures.items() if name in names
+        }
 
     async def _run(
         self, name: str, flight: _Flight[R], probe: Probe[R], places: asyncio.Semaphore
@@ -117,6 +122,9 @@ class SharedProbes(Generic[R]):
             if last is not None and last.failures:
                 failures += last.failures
                 failing_since = last.failing_since
+            self._first_failures.setdefault(name, sent_at)
+        else:
+            self._first_failures.pop(name, None)
         self.results[name] = Result(value, sent_at, loop_time(), failures, failing_since)
         self._has_news.set()
 
