@@ -51,6 +51,7 @@ log = logging.getLogger(__name__)
 
 RETRY_MIN_S, RETRY_MAX_S = 0.5, 30.0
 ERROR_MAX = 2000  # number of characters that are kept of a node's error
+_TITLES_MAX = 3  # so many parts of a change are named in its error
 
 
 class _RunningChange:
@@ -140,7 +141,10 @@ class VolumeChangeRunner:
         names = [user.spec.name for run in runs for user in run.prepared.affected_services]
         names += (name for one in ended for name in one.services)
         change = runs[0].prepared.change if runs and len(titles) == 1 else None
-        return self._startup.follow_until_running(reports, " with the ".join(titles), names, change)
+        title = " with the ".join(titles[:_TITLES_MAX])
+        if len(titles) > _TITLES_MAX:
+            title += f", with {len(titles) - _TITLES_MAX} more,"
+        return self._startup.follow_until_running(reports, title, names, change)
 
     def _cancel_parts(self, run: _RunningChange) -> bool:
         """Have all parts of a change given up. Return False if it is too late for one."""

@@ -18,7 +18,7 @@ from cli.output.views.local_volumes import is_unknown_api_path
 from cli.waiting.service_progress import raise_unless_ready
 from cli.waiting.stack_progress import wait_deployed
 from cli.waiting.volume_move import VolumeMoveWatcher
-from common.model.extension_labels import ROUTE, STACK
+from common.model.extension_labels import STACK
 
 WAIT_S = 300.0  # for the other services, once the restored ones run
 _PAUSED = ("paused", "rollback_paused")
@@ -113,16 +113,26 @@ def recover(
     followed = min(restored, key=lambda volume: bool(volume.get("IsEmptied")))
     watcher = VolumeMoveWatcher(client, followed["Name"], "restore", title=f"{name}'s volumes")
     broken = _broken_before(client, _services(restored))
+    advice: list[str] = []
     try:
         watcher.start("POST", f"/shoal/nodes/{home['NodeID']}/recover", query, detach=False)
     except ServicesNotReady as error:
         if not broken or _still_wait(client, home, restored):
             raise
         click.echo(f"Warning: {error}", err=True)
+        _, *advice = str(error).splitlines()  # the leader's, as on the passwords of a backup
     left = [volume for volume in home["Volumes"] if not volume["To"]]
     needed = [volume for volume in left if not volume.get("Group")]
     short = _services(left)
-    _wait_for_stacks(client, _services(restored), skipped=short | broken, waiting=_services(needed))
+    try:
+        _wait_for_stacks(
+            client, _services(restored), skipped=short | broken, waiting=_services(needed)
+        )
+    except ServicesNotReady as error:
+        click.echo(f"The volumes of {name} are restored.")
+        advice += _advise_on_failed_stacks(client, _services(restored))
+        error.args = ("\n".join((str(error), *advice)),)
+        raise
     if needed:
         names = fmt.truncated_list([volume["Name"] for volume in needed])
         done = {volume["Name"] for volume in restored}
@@ -136,10 +146,32 @@ def recover(
         return
     click.echo(f"The volumes of {name} are restored{but}.")
     click.echo(
-        f"Warning: not checked, because they had failed before: "
+        f"Warning: not checked, because an update had failed before: "
         f"{fmt.truncated_list(sorted(broken))}; see: shoal why",
         err=True,
     )
+    for line in _advise_on_failed_stacks(client, _services(restored)):
+        click.echo(line, err=True)
+
+
+def _stack_errors(client: Client, stacks: Collection[str | None]) -> list[Mapping[str, Any]]:
+    """Return the problems of those `stacks` whose last deployment has failed."""
+    return [
+        problem
+        for problem in (client.get("/shoal/problems") if stacks else ())
+        if (problem["Kind"], problem["Severity"]) == ("stack", "error")
+        if problem["Name"] in stacks
+    ]
+
+
+def _advise_on_failed_stacks(client: Client, restored: Collection[str]) -> list[str]:
+    """Return a line for each stack of `restored` that needs more than its volumes to work."""
+    specs = (service["Spec"] for service in client.get("/services"))
+    stacks = {_stack_of(spec) for spec in specs if spec["Name"] in restored} - {None}
+    return [
+        fmt.replace_control_chars(f"{problem['Name']}: {problem['Text']}; {problem['Remedy']}")
+        for problem in _stack_errors(client, stacks)
+    ]
 
 
 def _broken_before(client: Client, restored: Collection[str]) -> set[str]:
@@ -147,21 +179,15 @@ def _broken_before(client: Client, restored: Collection[str]) -> set[str]:
     services = client.get("/services")
     stack_of = {one["Spec"]["Name"]: _stack_of(one["Spec"]) for one in services}
     stacks = {stack_of.get(name) for name in restored} - {None}
-    problems = client.get("/shoal/problems") if stacks else []
-    errors = [problem for problem in problems if problem["Severity"] == "error"]
-    failed = {problem["Name"] for problem in errors if problem["Kind"] == "stack"}
-    crashing = {one["Name"] for one in errors if one.get("TaskErrors") and not one.get("CausedBy")}
-    broken = {name for stack in failed if stack in stacks for name in _last_changed(client, stack)}
+    failed = (problem["Name"] for problem in _stack_errors(client, stacks))
+    broken = {name for stack in failed for name in _last_changed(client, stack)}
     for service in services:
         name = service["Spec"]["Name"]
         state = (service.get("UpdateStatus") or {}).get("State")
         # The update of a restored service may only have waited for its volume.
         has_reason = name in restored or service.get("StoppedAt")
         is_stuck = state in _PAUSED or (state == "updating" and not has_reason)
-        # A route is always checked: it alone shows whether the site works.
-        has_route = ROUTE in (service["Spec"].get("Labels") or {})
-        crashes = name in crashing and name not in restored and not has_route
-        if (is_stuck or crashes) and (name in restored or stack_of[name] in stacks):
+        if is_stuck and (name in restored or stack_of[name] in stacks):
             broken.add(name)
     return broken
 

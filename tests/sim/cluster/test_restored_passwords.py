@@ -1,6 +1,7 @@
 """A restore brings back a database's old passwords, and ends with the command that mends that."""
 
 import asyncio
+import json
 
 import pytest
 
@@ -8,6 +9,7 @@ from tests.sim.cluster.steps import change_program, deploy, output_of, placing_o
 from tests.support.cluster.backup_repository import BackupRepository
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import only_process
+from tests.support.cluster.registry import Program
 
 DATA = "/var/lib/postgresql/data"
 DB = {"image": "postgres:17", "environment": ["POSTGRES_PASSWORD=p"], "volumes": [f"rows:{DATA}"]}
@@ -43,3 +45,44 @@ async def test_a_restore_ends_with_the_command_for_the_passwords(monkeypatch, tm
         )
         said = await output_of(cluster, line, code=1)
         assert said.endswith(": shoal stack reset-password shop db\n")
+
+
+async def test_a_recovery_ends_with_the_rollback_of_a_failed_release(monkeypatch, tmp_path):
+    BackupRepository(monkeypatch)
+    async with simulated_cluster(workers=1) as cluster:
+        cluster.registry.push("web:2", Program(http_status=500))
+        volumes = ["rows", "uploads"]
+        async with placing_on(cluster, "w1"):
+            await deploy(cluster, "shop", {"db": DB, "web": WEB}, volumes=volumes)
+        only_process(cluster, "shop_db").write(f"{DATA}/orders", "3")
+        await cluster.shoal(f"backup enable {tmp_path}/repository --kit {tmp_path}/kit")
+        await cluster.shoal("backup run")
+        file = {"services": {"db": DB, "web": WEB | {"image": "web:2"}}}
+        cluster.write({"compose.yaml": json.dumps(file | {"volumes": dict.fromkeys(volumes)})})
+        await output_of(cluster, "stack deploy shop", code=1)
+        cluster["w1"].power_off()
+        await asyncio.sleep(60)
+
+        said = await output_of(cluster, "node recover --yes --machine-is-off w1", code=1)
+        assert "The volumes of w1 are restored." in said
+        *_, passwords, way_back = said.splitlines()
+        assert passwords.endswith(": shoal stack reset-password shop db")
+        assert "go back to deployment 1: shoal stack rollback shop;" in way_back
+        assert "shoal stack rollback shop" in (await cluster.attempt("why")).output
+        await cluster.shoal("stack rollback shop")
+        assert only_process(cluster, "shop_web").image == "web:1"
+
+
+async def test_the_error_of_a_large_recovery_stays_short(monkeypatch, tmp_path):
+    BackupRepository(monkeypatch)
+    async with simulated_cluster(workers=1) as cluster:
+        file = {name: {"image": "app:1", "volumes": [f"{name}:/data"]} for name in "abcde"}
+        async with placing_on(cluster, "w1"):
+            await deploy(cluster, "shop", file, volumes=list(file))
+        await cluster.shoal(f"backup enable {tmp_path}/repository --kit {tmp_path}/kit")
+        await cluster.shoal("backup run")
+        cluster["w1"].power_off()
+        await asyncio.sleep(60)
+        cluster.on_start = lambda process: change_program(process, exits_after_s=1, exit_code=1)
+        said = await output_of(cluster, "node recover --yes --machine-is-off w1", code=1)
+        assert "with 2 more, is done, but" in said

@@ -235,3 +235,16 @@ def test_only_what_the_advice_names_may_be_lost(uploads, advice, is_lost):
 def test_a_good_release_has_to_stay(good, faults):
     page = judge.Page.parse("web 2;uploads;rows;worker 1 17")
     assert len(list(judge.judge_releases(page, good))) == faults
+
+
+@pytest.mark.parametrize(
+    ("output", "is_excused"),
+    [
+        ("The volumes of m3 are restored.\nError: shop1_worker: a task failed 7 times", True),
+        ("The volumes of m3 are restored.\r\nError: unverified: route shop1.test fails", True),
+        ("The volumes of m3 are restored.\nError: route shop12.test fails", False),
+        ("Error: shop1_db: its volume could not be restored", False),
+    ],
+)
+def test_a_recovery_may_fail_only_for_a_stack_with_a_trouble_of_its_own(output, is_excused):
+    assert reading.is_only_about(output, {"shop1"}) == is_excused

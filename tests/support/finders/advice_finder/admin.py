@@ -141,7 +141,11 @@ class Admin:
         is_plain = command.exit_code == 0 and reading.only_shows(words)
         output = "" if is_plain else "\n".join(dict.fromkeys(command.output.splitlines()))
         self._site.note(f"$ {line}\nexit code {command.exit_code}\n{output}")
-        if command.exit_code != 0:
+        # One recovery serves all stacks, and rightly fails for a site that is down anyway.
+        is_excused = words[:2] == ("node", "recover") and reading.is_only_about(
+            command.output, self._machines.troubled_stacks
+        )
+        if command.exit_code != 0 and not is_excused:
             raise Finding(f"the advised `{line}` exits with {command.exit_code}")
         # Without a terminal, it would have been refused.
         if self._machines.trouble != "dead" and any(map(command.output.count, _REPLIES)):

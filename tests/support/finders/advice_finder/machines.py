@@ -22,6 +22,7 @@ class Machines:
         self.cluster = cluster
         self.trouble = trouble
         self.shared_steps: dict[Hashable, Command] = {}
+        self.troubled_stacks: set[str] = set()  # those with a trouble of their own
         self._shoal = shoal
         self._code = code
         self._busy: set[str] = set()  # the stacks whose admins have not come to a shared step

@@ -2,7 +2,7 @@
 
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 Words = tuple[str, ...]
@@ -24,6 +24,7 @@ _FOR_A_PERSON = re.compile(r"\b[Ss]tart m3\b|repair the network|free (disk )?spa
 _IF_LOST = re.compile(r"[Ii]f it is (lost|permanently gone)|start empty")
 _ELSEWHERE = re.compile(r"fix \S+ first")
 _IN_ERROR = re.compile(r"(?<=: )shoal (.*?)(?:[;.](?= )|$)", re.MULTILINE)
+_AFTER_RESTORE = re.compile(r"are restored\.\s+Error: (?:unverified: )?(?:route )?([\w-]+?)[_.]")
 _LOG_LINE = re.compile(r"^\s+\|.*$", re.MULTILINE)
 
 
@@ -89,6 +90,12 @@ def ways_of_error(output: str) -> Iterator[Way]:
         start = max(start, error.rfind("\n", 0, found.start()) + 1)
         yield Way(error[start : found.end()], (tuple(shlex.split(found[1])),))
         start = found.end()
+
+
+def is_only_about(output: str, stacks: Collection[str]) -> bool:
+    """Whether a recovery has restored the volumes, and then failed for one of `stacks`."""
+    found = _AFTER_RESTORE.search(output)
+    return found is not None and found[1] in stacks
 
 
 def describe(problems: Sequence[Mapping[str, Any]]) -> str:

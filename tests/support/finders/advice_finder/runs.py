@@ -59,6 +59,7 @@ class _Run:
         if site.case.has("second"):
             site.release_well()
         for trouble in site.case.troubles:
+            self._machines.troubled_stacks.add(site.name)
             self._error = troubles.cause(site, trouble) or self._error
 
     def get_out(self) -> None:

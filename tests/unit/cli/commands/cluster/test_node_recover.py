@@ -11,11 +11,12 @@ from cli.client.client import Client
 from cli.client.errors import ApiError, CliError, NoResponse
 from cli.commands.cluster import node_recover
 from cli.machines import old_machine
-from common.model.extension_labels import ROUTE, STACK
+from common.model.extension_labels import STACK
 
 MANAGER, OLD = "ssh://ann@m1:22", "ssh://ann@192.0.2.2:22"
 STEPS = [{"Name": "db", "IsChanged": False}, {"Name": "worker", "IsChanged": True}]
 DATA = {"Name": "data", "Services": ["db"], "BackupAt": "2020-01-01T00:00:00Z", "To": "m3"}
+FAILED = {"Kind": "stack", "Severity": "error", "Text": "it has failed", "Remedy": "go back"}
 RECOVER = "node recover m2 --yes"
 RESTORES = [RECOVER, "backup restore --to m3 db", "volume restore --to m3 db"]
 
@@ -199,36 +200,11 @@ def test_what_was_broken_before_is_named_and_not_awaited(
     machines, awaited, update, failed, expected
 ):
     machines.services.append(service("worker", "shop", update))
-    machines.problems = [{"Kind": "stack", "Severity": "error", "Name": failed}]
+    machines.problems = [FAILED | {"Name": failed}]
     said = shoal(f"{RECOVER} --machine-is-off")
     assert (awaited, "Error" in said) == (expected, False)
     assert ("worker; see: shoal why" in said) == ("worker" not in expected)
-
-
-CRASH = {"Kind": "service", "Severity": "error", "TaskErrors": ["exited with code 1"]}
-
-
-@pytest.mark.parametrize(
-    ("problem", "labels", "expected"),
-    [
-        ({"Name": "worker"}, {}, ["db"]),
-        ({"Name": "worker", "CausedBy": "id2"}, {}, ["db", "worker"]),
-        ({"Name": "worker", "Severity": "warning"}, {}, ["db", "worker"]),
-        ({"Name": "worker", "TaskErrors": []}, {}, ["db", "worker"]),
-        ({"Name": "worker"}, {ROUTE: "shop.test:80"}, ["db", "worker"]),
-        ({"Name": "db"}, {}, ["db", "worker"]),
-        ({"Name": "other"}, {}, ["db", "worker"]),
-    ],
-)
-def test_a_service_that_crashes_for_its_own_reason_is_named_and_not_awaited(
-    machines, awaited, problem, labels, expected
-):
-    machines.services.append(worker := service("worker", "shop"))
-    worker["Spec"]["Labels"] |= labels
-    machines.problems = [CRASH | problem]
-    said = shoal(f"{RECOVER} --machine-is-off")
-    assert (awaited, "Error" in said) == (expected, False)
-    assert ("had failed before" in said) == ("worker" not in expected)
+    assert said.endswith("shop: it has failed; go back\n") == (failed == "shop")
 
 
 def test_the_update_of_a_stopped_service_is_not_taken_for_failed(machines, awaited):
