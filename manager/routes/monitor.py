@@ -292,22 +292,31 @@ class RouteMonitor:
 
     async def _repeat_failures(self) -> None:
         """Try each failing route until it works, to tell a hiccup from an outage."""
+        idle: dict[str, str] = {}  # the services of failing routes that have no task, by route
         while True:
             failing = [result for result in self.pages.results.values() if result.failures]
-            await wait_for_event(self._has_failure, RETRY_S if failing else None)
+            pause_s = _PAUSE_MAX_S if idle else None
+            await wait_for_event(self._has_failure, RETRY_S if failing else pause_s)
             self._has_failure.clear()
             due = {
                 name: result.value.service_id
                 for name, result in self.pages.results.items()
                 if result.failures and loop_time() >= result.ended_at + _pause_s(result)
             }
+            due |= {
+                name: id
+                for name, id in idle.items()
+                if self.pages.has_failed(name) and name not in self.pages.results
+            }
             view = self._store.view()
             services = [each for id in set(due.values()) if (each := view.get(Service, id))]
             listed = (route for service in services for route in service_routes(service))
             wanted = status.route_statuses(view, (route for route in listed if route.name in due))
             wanted += (page for page in self.port_pages(view, services) if page.name in due)
-            for name in due.keys() - self.start_probes(view, wanted).keys():
-                del self.pages.results[name]  # it has no tasks, or is not watched
+            started = self.start_probes(view, wanted)
+            idle = {name: id for name, id in due.items() if name not in started}
+            for name in idle:
+                self.pages.results.pop(name, None)  # it has no tasks, or is not watched
 
     async def _follow_changes(self) -> None:
         with self._store.watch(kinds=frozenset({Deployment, Service})) as watcher:

@@ -83,6 +83,10 @@ class SharedProbes(Generic[R]):
         newer = [at for at in sent if result is None or at >= result.sent_at]
         return max(loop_time() - min(newer, default=math.inf), 0)
 
+    def has_failed(self, name: str) -> bool:
+        """Whether the last probe of `name` has failed, even if its result is gone."""
+        return name in self._first_failures
+
     async def wait_for_result(self) -> None:
         """Wait until the next result of any target is recorded."""
         self._has_news.clear()

@@ -113,26 +113,16 @@ def recover(
     followed = min(restored, key=lambda volume: bool(volume.get("IsEmptied")))
     watcher = VolumeMoveWatcher(client, followed["Name"], "restore", title=f"{name}'s volumes")
     broken = _broken_before(client, _services(restored))
-    advice: list[str] = []
     try:
         watcher.start("POST", f"/shoal/nodes/{home['NodeID']}/recover", query, detach=False)
     except ServicesNotReady as error:
         if not broken or _still_wait(client, home, restored):
             raise
         click.echo(f"Warning: {error}", err=True)
-        _, *advice = str(error).splitlines()  # the leader's, as on the passwords of a backup
     left = [volume for volume in home["Volumes"] if not volume["To"]]
     needed = [volume for volume in left if not volume.get("Group")]
     short = _services(left)
-    try:
-        _wait_for_stacks(
-            client, _services(restored), skipped=short | broken, waiting=_services(needed)
-        )
-    except ServicesNotReady as error:
-        click.echo(f"The volumes of {name} are restored.")
-        advice += _advise_on_failed_stacks(client, _services(restored))
-        error.args = ("\n".join((str(error), *advice)),)
-        raise
+    _wait_for_stacks(client, _services(restored), skipped=short | broken, waiting=_services(needed))
     if needed:
         names = fmt.truncated_list([volume["Name"] for volume in needed])
         done = {volume["Name"] for volume in restored}
@@ -150,28 +140,6 @@ def recover(
         f"{fmt.truncated_list(sorted(broken))}; see: shoal why",
         err=True,
     )
-    for line in _advise_on_failed_stacks(client, _services(restored)):
-        click.echo(line, err=True)
-
-
-def _stack_errors(client: Client, stacks: Collection[str | None]) -> list[Mapping[str, Any]]:
-    """Return the problems of those `stacks` whose last deployment has failed."""
-    return [
-        problem
-        for problem in (client.get("/shoal/problems") if stacks else ())
-        if (problem["Kind"], problem["Severity"]) == ("stack", "error")
-        if problem["Name"] in stacks
-    ]
-
-
-def _advise_on_failed_stacks(client: Client, restored: Collection[str]) -> list[str]:
-    """Return a line for each stack of `restored` that needs more than its volumes to work."""
-    specs = (service["Spec"] for service in client.get("/services"))
-    stacks = {_stack_of(spec) for spec in specs if spec["Name"] in restored} - {None}
-    return [
-        fmt.replace_control_chars(f"{problem['Name']}: {problem['Text']}; {problem['Remedy']}")
-        for problem in _stack_errors(client, stacks)
-    ]
 
 
 def _broken_before(client: Client, restored: Collection[str]) -> set[str]:
@@ -179,8 +147,12 @@ def _broken_before(client: Client, restored: Collection[str]) -> set[str]:
     services = client.get("/services")
     stack_of = {one["Spec"]["Name"]: _stack_of(one["Spec"]) for one in services}
     stacks = {stack_of.get(name) for name in restored} - {None}
-    failed = (problem["Name"] for problem in _stack_errors(client, stacks))
-    broken = {name for stack in failed for name in _last_changed(client, stack)}
+    failed: set[str] = {
+        problem["Name"]
+        for problem in (client.get("/shoal/problems") if stacks else ())
+        if (problem["Kind"], problem["Severity"]) == ("stack", "error")
+    }
+    broken = {name for stack in failed if stack in stacks for name in _last_changed(client, stack)}
     for service in services:
         name = service["Spec"]["Name"]
         state = (service.get("UpdateStatus") or {}).get("State")

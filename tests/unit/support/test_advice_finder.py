@@ -240,9 +240,9 @@ def test_a_good_release_has_to_stay(good, faults):
 @pytest.mark.parametrize(
     ("output", "is_excused"),
     [
-        ("The volumes of m3 are restored.\nError: shop1_worker: a task failed 7 times", True),
-        ("The volumes of m3 are restored.\r\nError: unverified: route shop1.test fails", True),
-        ("The volumes of m3 are restored.\nError: route shop12.test fails", False),
+        ("… are restored, but …\nError: shop1_worker: a task failed 7 times", True),
+        ("… are restored, but …\r\nError: unverified: route shop1.test fails", True),
+        ("… are restored, but …\nError: route shop12.test fails", False),
         ("Error: shop1_db: its volume could not be restored", False),
     ],
 )

@@ -34,6 +34,7 @@ MISHAPS = {
     "hand-edit": "`service update` lets the worker exit at its start",
     "maintenance": "somebody has left the maintenance page on",
 }
+PASSING_MISHAPS = ("db-pause", "db-crashes")  # they end without an admin
 MACHINE_TROUBLES = {
     "reboot": "it comes back by itself",
     "off": "it can be started",

@@ -24,7 +24,7 @@ _FOR_A_PERSON = re.compile(r"\b[Ss]tart m3\b|repair the network|free (disk )?spa
 _IF_LOST = re.compile(r"[Ii]f it is (lost|permanently gone)|start empty")
 _ELSEWHERE = re.compile(r"fix \S+ first")
 _IN_ERROR = re.compile(r"(?<=: )shoal (.*?)(?:[;.](?= )|$)", re.MULTILINE)
-_AFTER_RESTORE = re.compile(r"are restored\.\s+Error: (?:unverified: )?(?:route )?([\w-]+?)[_.]")
+_AFTER_RESTORE = re.compile(r"restored, but .*\s+Error: (?:unverified: )?(?:route )?([\w-]+?)[_.]")
 _LOG_LINE = re.compile(r"^\s+\|.*$", re.MULTILINE)
 
 

@@ -13,7 +13,7 @@ from lab.namespaces import LabError
 from lab.size import GB, Size
 from tests.support.finders.advice_finder import judge, troubles
 from tests.support.finders.advice_finder.admin import Admin, Finding
-from tests.support.finders.advice_finder.case import SEEDS_PER_LAB, Case
+from tests.support.finders.advice_finder.case import PASSING_MISHAPS, SEEDS_PER_LAB, Case
 from tests.support.finders.advice_finder.machines import Machines
 from tests.support.finders.advice_finder.reading import Words
 from tests.support.finders.advice_finder.site import Site
@@ -59,7 +59,8 @@ class _Run:
         if site.case.has("second"):
             site.release_well()
         for trouble in site.case.troubles:
-            self._machines.troubled_stacks.add(site.name)
+            if trouble not in PASSING_MISHAPS:
+                self._machines.troubled_stacks.add(site.name)
             self._error = troubles.cause(site, trouble) or self._error
 
     def get_out(self) -> None:

@@ -16,7 +16,6 @@ from common.model.extension_labels import STACK
 MANAGER, OLD = "ssh://ann@m1:22", "ssh://ann@192.0.2.2:22"
 STEPS = [{"Name": "db", "IsChanged": False}, {"Name": "worker", "IsChanged": True}]
 DATA = {"Name": "data", "Services": ["db"], "BackupAt": "2020-01-01T00:00:00Z", "To": "m3"}
-FAILED = {"Kind": "stack", "Severity": "error", "Text": "it has failed", "Remedy": "go back"}
 RECOVER = "node recover m2 --yes"
 RESTORES = [RECOVER, "backup restore --to m3 db", "volume restore --to m3 db"]
 
@@ -200,11 +199,10 @@ def test_what_was_broken_before_is_named_and_not_awaited(
     machines, awaited, update, failed, expected
 ):
     machines.services.append(service("worker", "shop", update))
-    machines.problems = [FAILED | {"Name": failed}]
+    machines.problems = [{"Kind": "stack", "Severity": "error", "Name": failed}]
     said = shoal(f"{RECOVER} --machine-is-off")
     assert (awaited, "Error" in said) == (expected, False)
     assert ("worker; see: shoal why" in said) == ("worker" not in expected)
-    assert said.endswith("shop: it has failed; go back\n") == (failed == "shop")
 
 
 def test_the_update_of_a_stopped_service_is_not_taken_for_failed(machines, awaited):
