@@ -2,14 +2,16 @@
 
 import contextlib
 import datetime as dt
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Iterator, Sequence
 
 from common.clock import Clock
+from common.model.deployment import FAILED
 from common.model.extension_labels import STACK
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.readiness_verdict import VerdictState
 from common.reason_codes import Reason
+from manager.deployments import history
 from manager.orchestrator import dependencies, graceful_drain
 from manager.queries.nodes import placement_blocker
 from manager.specs.replication_groups import group_key
@@ -69,8 +71,20 @@ class StartupMonitor:
                 elif result.state is not VerdictState.WAITING or self.is_deposed:
                     reason = result.reason or "the leader has changed"
                     error = f"the {title} is done, but {reason}; see: shoal why"
-                    yield Progress(error=error, verdict=result.state)
+                    lines = error, *_rollback_advice(self._store.view(), names)
+                    yield Progress(error="\n".join(lines), verdict=result.state)
                     return
+
+
+def _rollback_advice(view: View, names: Sequence[str]) -> Iterator[str]:
+    """Yield a line for each stack of these services whose last deployment has failed."""
+    services = (service for name in names for service in view.find(Service, name=name))
+    for stack in sorted({service.spec.labels.get(STACK, "") for service in services} - {""}):
+        deployments = history.list_deployments(view, stack)
+        good = history.last_unsuspected(deployments)
+        if good is not None and deployments[0].state == FAILED:
+            way = history.way_back(good, is_named=good is not history.last_successful(deployments))
+            yield f"if {stack} has not worked since its deployment {deployments[0].number}: {way}"
 
 
 def _progress(

@@ -113,16 +113,25 @@ def recover(
     followed = min(restored, key=lambda volume: bool(volume.get("IsEmptied")))
     watcher = VolumeMoveWatcher(client, followed["Name"], "restore", title=f"{name}'s volumes")
     broken = _broken_before(client, _services(restored))
+    advice: list[str] = []
     try:
         watcher.start("POST", f"/shoal/nodes/{home['NodeID']}/recover", query, detach=False)
     except ServicesNotReady as error:
         if not broken or _still_wait(client, home, restored):
             raise
-        click.echo(f"Warning: {error}", err=True)
+        reason, *advice = str(error).splitlines()  # the advice has to come last
+        click.echo(f"Warning: {reason}", err=True)
     left = [volume for volume in home["Volumes"] if not volume["To"]]
     needed = [volume for volume in left if not volume.get("Group")]
     short = _services(left)
-    _wait_for_stacks(client, _services(restored), skipped=short | broken, waiting=_services(needed))
+    try:
+        _wait_for_stacks(
+            client, _services(restored), skipped=short | broken, waiting=_services(needed)
+        )
+    except CliError as error:
+        click.echo(f"The files of {name} are restored, but not all services are ready.")
+        error.args = ("\n".join((str(error), *advice)),)
+        raise
     if needed:
         names = fmt.truncated_list([volume["Name"] for volume in needed])
         done = {volume["Name"] for volume in restored}
@@ -135,11 +144,9 @@ def recover(
         click.echo(f"The services of {name} run again{but}.")
         return
     click.echo(f"The volumes of {name} are restored{but}.")
-    click.echo(
-        f"Warning: not checked, because an update had failed before: "
-        f"{fmt.truncated_list(sorted(broken))}; see: shoal why",
-        err=True,
-    )
+    names = fmt.truncated_list(sorted(broken))
+    warning = f"Warning: not checked, because an update had failed before: {names}; see: shoal why"
+    click.echo("\n".join((warning, *advice)), err=True)
 
 
 def _broken_before(client: Client, restored: Collection[str]) -> set[str]:

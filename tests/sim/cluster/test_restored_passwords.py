@@ -47,30 +47,50 @@ async def test_a_restore_ends_with_the_command_for_the_passwords(monkeypatch, tm
         assert said.endswith(": shoal stack reset-password shop db\n")
 
 
-async def test_a_recovery_ends_with_the_rollback_of_a_failed_release(monkeypatch, tmp_path):
+async def fail_by_the_page(cluster):
+    cluster.registry.push("web:2", Program(http_status=500))
+    volumes = ["rows", "uploads"]
+    async with placing_on(cluster, "w1"):
+        await deploy(cluster, "shop", {"db": DB, "web": WEB}, volumes=volumes)
+    only_process(cluster, "shop_db").write(f"{DATA}/orders", "3")
+    file = {"services": {"db": DB, "web": WEB | {"image": "web:2"}}}
+    cluster.write({"compose.yaml": json.dumps(file | {"volumes": dict.fromkeys(volumes)})})
+    await output_of(cluster, "stack deploy shop", code=1)
+
+
+@pytest.mark.parametrize(
+    "line", ["backup restore shop_db", "node recover --yes --machine-is-off w1"]
+)
+async def test_a_restore_ends_with_the_rollback_of_a_failed_release(monkeypatch, tmp_path, line):
     BackupRepository(monkeypatch)
     async with simulated_cluster(workers=1) as cluster:
-        cluster.registry.push("web:2", Program(http_status=500))
-        volumes = ["rows", "uploads"]
-        async with placing_on(cluster, "w1"):
-            await deploy(cluster, "shop", {"db": DB, "web": WEB}, volumes=volumes)
-        only_process(cluster, "shop_db").write(f"{DATA}/orders", "3")
+        await fail_by_the_page(cluster)
         await cluster.shoal(f"backup enable {tmp_path}/repository --kit {tmp_path}/kit")
         await cluster.shoal("backup run")
-        file = {"services": {"db": DB, "web": WEB | {"image": "web:2"}}}
-        cluster.write({"compose.yaml": json.dumps(file | {"volumes": dict.fromkeys(volumes)})})
-        await output_of(cluster, "stack deploy shop", code=1)
-        cluster["w1"].power_off()
-        await asyncio.sleep(60)
+        if line.startswith("node"):
+            cluster["w1"].power_off()
+            await asyncio.sleep(60)
 
-        said = await output_of(cluster, "node recover --yes --machine-is-off w1", code=1)
-        assert "The volumes of w1 are restored." in said
-        *_, passwords, way_back = said.splitlines()
+        said = await output_of(cluster, line, code=1)
+        assert ("The files of w1 are restored" in said) == line.startswith("node")
+        *_, way_back, passwords = said.splitlines()
         assert passwords.endswith(": shoal stack reset-password shop db")
-        assert "go back to deployment 1: shoal stack rollback shop;" in way_back
-        assert "shoal stack rollback shop" in (await cluster.attempt("why")).output
+        assert way_back.endswith("since its deployment 2: shoal stack rollback shop")
         await cluster.shoal("stack rollback shop")
         assert only_process(cluster, "shop_web").image == "web:1"
+
+
+@pytest.mark.parametrize(("status", "is_blamed"), [(500, True), (200, False)])
+async def test_a_failed_release_is_blamed_across_an_outage_until_it_has_worked(status, is_blamed):
+    async with simulated_cluster(workers=1) as cluster:
+        await fail_by_the_page(cluster)
+        cluster["w1"].power_off()
+        await asyncio.sleep(90)
+        cluster.on_start = lambda process: change_program(process, http_status=status)
+        await cluster["w1"].start()
+        await asyncio.sleep(120)
+        change_program(only_process(cluster, "shop_web"), http_status=500)
+        assert ("shoal stack rollback shop" in (await cluster.attempt("why")).output) == is_blamed
 
 
 async def test_the_error_of_a_large_recovery_stays_short(monkeypatch, tmp_path):

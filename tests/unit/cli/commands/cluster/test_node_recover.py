@@ -205,6 +205,13 @@ def test_what_was_broken_before_is_named_and_not_awaited(
     assert ("worker; see: shoal why" in said) == ("worker" not in expected)
 
 
+def test_the_advice_of_the_leader_comes_last(machines, awaited):
+    machines.services[0] = service("db", "shop", "paused")
+    machines.end = {"Error": "db does not run\ngo back"}
+    machines.left = machines.home | {"Volumes": []}
+    assert shoal(f"{RECOVER} --machine-is-off").endswith("db; see: shoal why\ngo back\n")
+
+
 def test_the_update_of_a_stopped_service_is_not_taken_for_failed(machines, awaited):
     stopped = {"StoppedAt": "2026-01-01T00:00:00Z"}
     machines.services.append(service("worker", "shop", "updating") | stopped)
