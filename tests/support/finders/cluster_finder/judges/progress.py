@@ -122,9 +122,16 @@ def _of_service(history: History, spec: Spec, end: StepEnd) -> Iterator[Finding]
     elif possible >= len(runs) > 0 and end is history.ends[-1] and "paused" not in spec.status:
         is_stuck = spec.status in ("updating", "rollback_started") and spec.since_s < end.began_s
         is_behind = any(run.release != spec.release for run in runs)
-        if (is_stuck or is_behind) and not spec.may_lack_room:
+        if (is_stuck or is_behind) and not _may_wait_for_room(history, spec, end):
             text = f"{spec.service} has {spec.release}, and its update is {spec.status or 'none'}"
             yield Finding(UNFINISHED, end.at_s, f"{text}: {spec.message}")
+
+
+def _may_wait_for_room(history: History, spec: Spec, end: StepEnd) -> bool:
+    """An update follows those of its dependencies, so it also waits for their room."""
+    needed = (history.spec(name, end.at_s) for name in end.needs.get(spec.service, ()))
+    is_held = any(one and one.may_lack_room and one.status == "updating" for one in needed)
+    return spec.may_lack_room or is_held
 
 
 def _has_had_time(history: History, spec: Spec, end: StepEnd) -> bool:
