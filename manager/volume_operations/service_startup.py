@@ -2,16 +2,14 @@
 
 import contextlib
 import datetime as dt
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections.abc import AsyncGenerator, Sequence
 
 from common.clock import Clock
-from common.model.deployment import FAILED
 from common.model.extension_labels import STACK
 from common.model.service import Service
 from common.model.task import Task, TaskState
 from common.readiness_verdict import VerdictState
 from common.reason_codes import Reason
-from manager.deployments import history
 from manager.orchestrator import dependencies, graceful_drain
 from manager.queries.nodes import placement_blocker
 from manager.specs.replication_groups import group_key
@@ -20,7 +18,7 @@ from manager.verdicts import progress
 from manager.verdicts.failure_tracker import FailureTracker
 from manager.verdicts.progress import ProgressState
 from manager.verdicts.rollout_evaluator import ProgressByService, RolloutEvaluator, RouteChecker
-from manager.volume_operations import change_state
+from manager.volume_operations import change_state, stack_checks
 from manager.volume_operations.change_types import Change, Move
 from manager.volume_operations.prepared_change import Progress
 from manager.volume_rules import homes
@@ -42,6 +40,9 @@ class StartupMonitor:
     ) -> AsyncGenerator[Progress, None]:
         """Yield `reports`, but hold back the news of success until the services `names` run."""
         since = self._clock.now()
+        # With other files, an app may crash instead of giving errors, and leave no page to try.
+        is_move = isinstance(change, Move)
+        sites = [] if is_move else stack_checks.working_sites(self._store.view(), names)
         async with contextlib.aclosing(reports):
             async for report in reports:
                 if report.is_done:
@@ -49,14 +50,20 @@ class StartupMonitor:
                 yield report
             else:
                 return
+        done_at = self._clock.now()
 
         def read(view: View, now: dt.datetime) -> ProgressByService:
-            return {
+            found = {
                 name: _progress(view, one, change, now, since)
                 for name in names
                 for one in view.find(Service, name=name)
                 if not (one.spec.mode.is_job or one.pending_delete)
             }
+            if all(one.state is ProgressState.READY for one in found.values()):
+                for site in filter(None, (view.get(Service, id) for id in sites)):
+                    # Without `now`, its crashes while the database was away do not count.
+                    found[site.spec.name] = progress.evaluate_service(view, site, None, done_at)
+            return found
 
         # The stack's routes may need the service that moves next, so that move checks them.
         is_partial = isinstance(change, Move) and _stack_waits(self._store.view(), names, change)
@@ -67,24 +74,16 @@ class StartupMonitor:
         ) as looks:
             async for result, _ in looks:
                 if result.state is VerdictState.READY:
+                    advice = stack_checks.rollback_advice(self._store.view(), names)
+                    for line in () if is_move else advice:
+                        yield Progress(step=line)
                     yield Progress(is_done=True)
                 elif result.state is not VerdictState.WAITING or self.is_deposed:
                     reason = result.reason or "the leader has changed"
                     error = f"the {title} is done, but {reason}; see: shoal why"
-                    lines = error, *_rollback_advice(self._store.view(), names)
+                    lines = error, *stack_checks.rollback_advice(self._store.view(), names)
                     yield Progress(error="\n".join(lines), verdict=result.state)
                     return
-
-
-def _rollback_advice(view: View, names: Sequence[str]) -> Iterator[str]:
-    """Yield a line for each stack of these services whose last deployment has failed."""
-    services = (service for name in names for service in view.find(Service, name=name))
-    for stack in sorted({service.spec.labels.get(STACK, "") for service in services} - {""}):
-        deployments = history.list_deployments(view, stack)
-        good = history.last_unsuspected(deployments)
-        if good is not None and deployments[0].state == FAILED:
-            way = history.way_back(good, is_named=good is not history.last_successful(deployments))
-            yield f"if {stack} has not worked since its deployment {deployments[0].number}: {way}"
 
 
 def _progress(

@@ -1,7 +1,7 @@
 """Implements `shoal node recover`, which restores the volumes of a lost node on the others."""
 
 import shlex
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import click
@@ -16,7 +16,7 @@ from cli.output import format as fmt
 from cli.output.command_helpers import pass_client
 from cli.output.views.local_volumes import is_unknown_api_path
 from cli.waiting.service_progress import raise_unless_ready
-from cli.waiting.stack_progress import wait_deployed
+from cli.waiting.stack_progress import DeployTimeout, wait_deployed
 from cli.waiting.volume_move import VolumeMoveWatcher
 from common.model.extension_labels import STACK
 
@@ -113,40 +113,57 @@ def recover(
     followed = min(restored, key=lambda volume: bool(volume.get("IsEmptied")))
     watcher = VolumeMoveWatcher(client, followed["Name"], "restore", title=f"{name}'s volumes")
     broken = _broken_before(client, _services(restored))
-    advice: list[str] = []
-    try:
-        watcher.start("POST", f"/shoal/nodes/{home['NodeID']}/recover", query, detach=False)
-    except ServicesNotReady as error:
-        if not broken or _still_wait(client, home, restored):
-            raise
-        reason, *advice = str(error).splitlines()  # the advice has to come last
-        click.echo(f"Warning: {reason}", err=True)
     left = [volume for volume in home["Volumes"] if not volume["To"]]
     needed = [volume for volume in left if not volume.get("Group")]
     short = _services(left)
+    waits = _describe_waits(home, needed, given._replace(is_off=is_off or is_unknown))
+    advice: list[str] = []
     try:
+        try:
+            watcher.start("POST", f"/shoal/nodes/{home['NodeID']}/recover", query, detach=False)
+        except ServicesNotReady as error:
+            if not broken or _still_wait(client, home, restored):
+                raise
+            reason, *advice = str(error).splitlines()  # the advice has to come last
+            click.echo(f"Warning: {reason}", err=True)
         _wait_for_stacks(
             client, _services(restored), skipped=short | broken, waiting=_services(needed)
         )
-    except CliError as error:
-        click.echo(f"The files of {name} are restored, but not all services are ready.")
-        error.args = ("\n".join((str(error), *advice)),)
+    except (ServicesNotReady, DeployTimeout) as error:
+        if not _still_wait(client, home, restored):
+            click.echo("The backups are restored, but not all services are ready.")
+            error.args = ("\n".join((str(error), *advice, *waits)),)
         raise
-    if needed:
-        names = fmt.truncated_list([volume["Name"] for volume in needed])
-        done = {volume["Name"] for volume in restored}
-        rest = tuple(volume for volume in allow_empty if volume not in done)
-        given = given._replace(is_off=is_off or is_unknown, allow_empty=rest)
-        way = _way_on(home, given) or "; see: shoal why"
-        raise CliError(f"services still wait for {names}{way}")
+    if waits:
+        raise CliError("\n".join((*waits, *advice)))
     but = f", except for members of {fmt.truncated_list(sorted(short))}" if short else ""
-    if not broken:
+    stopped = _stopped_stacks(client, _services(restored))
+    if not (broken or stopped):
         click.echo(f"The services of {name} run again{but}.")
         return
     click.echo(f"The volumes of {name} are restored{but}.")
-    names = fmt.truncated_list(sorted(broken))
-    warning = f"Warning: not checked, because an update had failed before: {names}; see: shoal why"
-    click.echo("\n".join((warning, *advice)), err=True)
+    for stack in stopped:
+        click.echo(f"To start the stopped services of {stack}, run: shoal stack start {stack}")
+    if broken:
+        names = fmt.truncated_list(sorted(broken))
+        warning = f"not checked, because an update had failed before: {names}; see: shoal why"
+        click.echo("\n".join((f"Warning: {warning}", *advice)), err=True)
+
+
+def _describe_waits(home: Home, needed: Sequence[Mapping[str, Any]], given: _Flags) -> list[str]:
+    """Return the line about the volumes `needed`, which are not restored, if there are any."""
+    if not needed:
+        return []
+    done = {volume["Name"] for volume in home["Volumes"] if volume["To"]}
+    rest = tuple(volume for volume in given.allow_empty if volume not in done)
+    way = _way_on(home, given._replace(allow_empty=rest)) or "; see: shoal why"
+    names = fmt.truncated_list([volume["Name"] for volume in needed])
+    return [f"services still wait for {names}{way}"]
+
+
+def _stopped_stacks(client: Client, restored: Collection[str]) -> list[str]:
+    specs = (service["Spec"] for service in client.get("/services") if service.get("StoppedAt"))
+    return sorted({_stack_of(spec) or "" for spec in specs if spec["Name"] in restored} - {""})
 
 
 def _broken_before(client: Client, restored: Collection[str]) -> set[str]:

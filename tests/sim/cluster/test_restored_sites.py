@@ -1,4 +1,4 @@
-"""A restore brings back a database's old passwords, and ends with the command that mends that."""
+"""A restore ends with a working site, or with the command that makes it work."""
 
 import asyncio
 import json
@@ -72,7 +72,7 @@ async def test_a_restore_ends_with_the_rollback_of_a_failed_release(monkeypatch,
             await asyncio.sleep(60)
 
         said = await output_of(cluster, line, code=1)
-        assert ("The files of w1 are restored" in said) == line.startswith("node")
+        assert ("The backups are restored" in said) == line.startswith("node")
         *_, way_back, passwords = said.splitlines()
         assert passwords.endswith(": shoal stack reset-password shop db")
         assert way_back.endswith("since its deployment 2: shoal stack rollback shop")
@@ -106,3 +106,74 @@ async def test_the_error_of_a_large_recovery_stays_short(monkeypatch, tmp_path):
         cluster.on_start = lambda process: change_program(process, exits_after_s=1, exit_code=1)
         said = await output_of(cluster, "node recover --yes --machine-is-off w1", code=1)
         assert "with 2 more, is done, but" in said
+
+
+SITE = {"db": DB, "web": {"image": "web:1", "deploy": ROUTE}}
+RECOVER = "node recover --yes --machine-is-off w1"
+
+
+@pytest.fixture
+async def shop(monkeypatch, tmp_path):
+    """A cluster with a backup of `SITE`, whose app has no volume."""
+    BackupRepository(monkeypatch)
+    async with simulated_cluster(workers=1) as cluster:
+        async with placing_on(cluster, "w1"):
+            await deploy(cluster, "shop", SITE, volumes=["rows"])
+        only_process(cluster, "shop_db").write(f"{DATA}/orders", "3")
+        await cluster.shoal(f"backup enable {tmp_path}/repository --kit {tmp_path}/kit")
+        await cluster.shoal("backup run")
+        await asyncio.sleep(3600)
+        yield cluster
+
+
+async def fail_a_release(cluster, program):
+    cluster.registry.push("web:2", program)
+    file = {"services": SITE | {"web": SITE["web"] | {"image": "web:2"}}, "volumes": {"rows": {}}}
+    cluster.write({"compose.yaml": json.dumps(file)})
+    await output_of(cluster, "stack deploy shop", code=1)
+
+
+@pytest.mark.parametrize(("crashes", "code"), [(0, 0), (2, 0), (1000, 1)])
+async def test_a_restore_fails_only_if_the_app_keeps_crashing(shop, crashes, code):
+    def crash(process):
+        nonlocal crashes
+        if process.service == "shop_web" and crashes:
+            crashes -= 1
+            change_program(process, exits_after_s=0.3, exit_code=1, boot_s=5)
+        elif process.service == "shop_db":
+            asyncio.get_running_loop().call_soon(only_process(shop, "shop_web").exit, 1)
+
+    shop.on_start = crash
+    said = await output_of(shop, "backup restore shop_db", code=code)
+    assert said.endswith("shoal stack reset-password shop db\n") == bool(code)
+    assert (shop.proxies.visit("shop.test", at="m1").status == 200) == (not code)
+
+
+@pytest.mark.parametrize("is_mended", [False, True])
+async def test_a_restore_names_the_rollback_unless_it_would_undo_a_fix(shop, is_mended):
+    await fail_a_release(shop, Program(exits_after_s=1, exit_code=1))
+    if is_mended:
+        await shop.shoal("service update --image web:3 shop_web")
+    said = (await shop.attempt("backup restore shop_db")).output
+    assert ("shoal stack rollback shop" in said) == (not is_mended)
+
+
+async def test_a_recovery_names_the_start_of_a_stopped_stack(shop):
+    await shop.shoal("stack stop shop")
+    shop["w1"].power_off()
+    await asyncio.sleep(60)
+    said = await output_of(shop, RECOVER)
+    assert "run again" not in said
+    assert said.endswith(": shoal stack start shop\n")
+
+
+async def test_a_failing_site_hides_no_volume_without_a_backup(shop):
+    async with placing_on(shop, "w1"):
+        blog = {"web": {"image": "web:1", "volumes": ["uploads:/uploads"]}}
+        await deploy(shop, "blog", blog, volumes=["uploads"])
+    shop["w1"].power_off()
+    await asyncio.sleep(60)
+    change_program(only_process(shop, "shop_web"), http_status=500)
+    said = await output_of(shop, RECOVER, code=1)
+    assert "route shop.test fails" in said
+    assert said.endswith("--allow-empty blog_uploads w1\n")

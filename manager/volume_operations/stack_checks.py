@@ -1,0 +1,48 @@
+"""Looks at the stacks around the services whose files have changed. Does no I/O."""
+
+from collections.abc import Iterator, Sequence
+
+from common.model.deployment import FAILED, Deployment
+from common.model.extension_labels import ROUTE, STACK
+from common.model.service import Service
+from manager.deployments import history
+from manager.specs.revisions import current_revision
+from manager.store.view import View
+from manager.verdicts import progress
+
+
+def working_sites(view: View, names: Sequence[str]) -> list[str]:
+    """Return the ids of the other services of these stacks that have visitors, and are ready."""
+    return [
+        service.id
+        for stack in _stacks(view, names)
+        for service in view.find(Service, stack=stack)
+        if service.spec.name not in names and not service.spec.mode.is_job
+        if ROUTE in service.spec.labels or service.endpoint.ports
+        if progress.evaluate_service(view, service, None).state is progress.ProgressState.READY
+    ]
+
+
+def rollback_advice(view: View, names: Sequence[str]) -> Iterator[str]:
+    """Yield a line for each stack of these services that still has a failed release."""
+    for stack in _stacks(view, names):
+        deployments = history.list_deployments(view, stack)
+        good = history.last_unsuspected(deployments)
+        if good is not None and deployments[0].state == FAILED and _is_kept(view, deployments[0]):
+            way = history.way_back(good, is_named=good is not history.last_successful(deployments))
+            yield f"if {stack} has not worked since its deployment {deployments[0].number}: {way}"
+
+
+def _is_kept(view: View, release: Deployment) -> bool:
+    """Whether no service of `release` has changed since. A rollback would undo such a fix."""
+    steps = [step for step in release.steps if step.is_changed and not step.is_pending]
+    services = (view.get(Service, step.service_id) for step in steps)
+    return bool(steps) and all(
+        service is not None and current_revision(service).number == step.revision
+        for step, service in zip(steps, services, strict=True)
+    )
+
+
+def _stacks(view: View, names: Sequence[str]) -> list[str]:
+    services = (service for name in names for service in view.find(Service, name=name))
+    return sorted({service.spec.labels.get(STACK, "") for service in services} - {""})
