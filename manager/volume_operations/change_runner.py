@@ -36,7 +36,7 @@ from manager.volume_operations import (
     move_plan,
     outcomes,
 )
-from manager.volume_operations.change_types import COPYING, PLACING, SETTING_ASIDE, Change
+from manager.volume_operations.change_types import COPYING, PLACING, SETTING_ASIDE, Change, Move
 from manager.volume_operations.completion_hints import failed_service_hints
 from manager.volume_operations.finalizers import ChangeStuck, Finalizer, create_finalizer
 from manager.volume_operations.move_checks import bind_mount_warnings, job_warnings
@@ -144,7 +144,10 @@ class VolumeChangeRunner:
         title = " with the ".join(titles[:_TITLES_MAX])
         if len(titles) > _TITLES_MAX:
             title += f", with {len(titles) - _TITLES_MAX} more,"
-        return self._startup.follow_until_running(reports, title, names, change)
+        is_restore = any(not isinstance(run.prepared.change, Move) for run in runs)
+        return self._startup.follow_until_running(
+            reports, title, names, change, is_restore=is_restore
+        )
 
     def _cancel_parts(self, run: _RunningChange) -> bool:
         """Have all parts of a change given up. Return False if it is too late for one."""

@@ -37,12 +37,13 @@ class StartupMonitor:
         title: str,
         names: Sequence[str],
         change: Change | None = None,
+        *,
+        is_restore: bool = False,
     ) -> AsyncGenerator[Progress, None]:
         """Yield `reports`, but hold back the news of success until the services `names` run."""
         since = self._clock.now()
         # With other files, an app may crash instead of giving errors, and leave no page to try.
-        is_move = isinstance(change, Move)
-        sites = [] if is_move else stack_checks.working_sites(self._store.view(), names)
+        sites = stack_checks.working_sites(self._store.view(), names) if is_restore else []
         async with contextlib.aclosing(reports):
             async for report in reports:
                 if report.is_done:
@@ -59,10 +60,11 @@ class StartupMonitor:
                 for one in view.find(Service, name=name)
                 if not (one.spec.mode.is_job or one.pending_delete)
             }
-            if all(one.state is ProgressState.READY for one in found.values()):
+            if _all_serve(found):
                 for site in filter(None, (view.get(Service, id) for id in sites)):
-                    # Without `now`, its crashes while the database was away do not count.
-                    found[site.spec.name] = progress.evaluate_service(view, site, None, done_at)
+                    if stack_checks.is_down_by_crashes(view, site, since):
+                        # Crashes count only from the time when the files are back.
+                        found[site.spec.name] = progress.evaluate_service(view, site, None, done_at)
             return found
 
         # The stack's routes may need the service that moves next, so that move checks them.
@@ -75,7 +77,7 @@ class StartupMonitor:
             async for result, _ in looks:
                 if result.state is VerdictState.READY:
                     advice = stack_checks.rollback_advice(self._store.view(), names)
-                    for line in () if is_move else advice:
+                    for line in advice if is_restore else ():
                         yield Progress(step=line)
                     yield Progress(is_done=True)
                 elif result.state is not VerdictState.WAITING or self.is_deposed:
@@ -84,6 +86,14 @@ class StartupMonitor:
                     lines = error, *stack_checks.rollback_advice(self._store.view(), names)
                     yield Progress(error="\n".join(lines), verdict=result.state)
                     return
+
+
+def _all_serve(found: ProgressByService) -> bool:
+    """A database that is stopped, or scaled to 0, is ready, but no site can work with it."""
+    return all(
+        one.is_ready and one.service and not progress.is_scaled_to_zero(one.service)
+        for one in found.values()
+    ) and bool(found)
 
 
 def _progress(

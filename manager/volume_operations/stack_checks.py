@@ -1,26 +1,40 @@
 """Looks at the stacks around the services whose files have changed. Does no I/O."""
 
+import datetime as dt
 from collections.abc import Iterator, Sequence
 
 from common.model.deployment import FAILED, Deployment
 from common.model.extension_labels import ROUTE, STACK
 from common.model.service import Service
+from common.model.task import Task
 from manager.deployments import history
+from manager.orchestrator.reconcile_state import has_exited, should_run
 from manager.specs.revisions import current_revision
 from manager.store.view import View
 from manager.verdicts import progress
 
 
 def working_sites(view: View, names: Sequence[str]) -> list[str]:
-    """Return the ids of the other services of these stacks that have visitors, and are ready."""
-    return [
-        service.id
-        for stack in _stacks(view, names)
-        for service in view.find(Service, stack=stack)
-        if service.spec.name not in names and not service.spec.mode.is_job
-        if ROUTE in service.spec.labels or service.endpoint.ports
-        if progress.evaluate_service(view, service, None).state is progress.ProgressState.READY
-    ]
+    """Return the ids of the other services of these stacks that take visitors, and are ready.
+
+    Beside a route, a published port is rather that of a tool, such as an exporter.
+    """
+    sites: list[Service] = []
+    for stack in _stacks(view, names):
+        services = [one for one in view.find(Service, stack=stack) if not one.spec.mode.is_job]
+        routed = [service for service in services if ROUTE in service.spec.labels]
+        sites += routed or [service for service in services if service.endpoint.ports]
+    others = (site for site in sites if site.spec.name not in names)
+    return [site.id for site in others if progress.evaluate_service(view, site, None).is_ready]
+
+
+def is_down_by_crashes(view: View, site: Service, since: dt.datetime) -> bool:
+    """Whether a task of `site` has crashed after `since`, and none runs."""
+    if site.pending_delete or site.stopped_at or progress.is_scaled_to_zero(site):
+        return False
+    tasks = view.find(Task, service_id=site.id)
+    has_crashed = any(has_exited(task) and task.updated_at >= since for task in tasks)
+    return has_crashed and not any(task.status.is_up and should_run(task) for task in tasks)
 
 
 def rollback_advice(view: View, names: Sequence[str]) -> Iterator[str]:

@@ -122,7 +122,7 @@ async def shop(monkeypatch, tmp_path):
         only_process(cluster, "shop_db").write(f"{DATA}/orders", "3")
         await cluster.shoal(f"backup enable {tmp_path}/repository --kit {tmp_path}/kit")
         await cluster.shoal("backup run")
-        await asyncio.sleep(3600)
+        await asyncio.sleep(120)
         yield cluster
 
 
@@ -177,3 +177,20 @@ async def test_a_failing_site_hides_no_volume_without_a_backup(shop):
     said = await output_of(shop, RECOVER, code=1)
     assert "route shop.test fails" in said
     assert said.endswith("--allow-empty blog_uploads w1\n")
+
+
+@pytest.mark.parametrize("pause", ["service scale shop_db=0", "stack stop shop db"])
+async def test_a_database_that_does_not_run_is_restored_beside_a_crashing_app(shop, pause):
+    await shop.shoal(pause)
+    shop.on_start = lambda process: change_program(process, exits_after_s=0.3, exit_code=1)
+    asyncio.get_running_loop().call_later(0.05, only_process(shop, "shop_web").exit, 1)
+    await shop.shoal("backup restore shop_db")
+
+
+async def test_a_restore_does_not_wait_for_a_tool_beside_the_site(shop):
+    exporter = {"image": "exporter:1", "ports": ["9187:80"], "restart": "no"}
+    await deploy(shop, "shop", SITE | {"exporter": exporter}, volumes=["rows"])
+    tool = only_process(shop, "shop_exporter")
+    shop.on_start = lambda _: asyncio.get_running_loop().call_soon(tool.exit, 1)
+    await shop.shoal("backup restore shop_db")
+    assert not tool.is_running
