@@ -67,6 +67,9 @@ def placement_wait(context: ServiceContext, task_plan: TaskPlan, busy: Iterable[
 
     If the scheduler may still be searching for a node, another pass is requested.
     """
+    unplaced = filter(should_run, task_plan.tasks()) if context.is_unplaced else ()
+    if any(not task.status.err for task in unplaced):  # once one has a node, others are skipped
+        task_plan.schedule_wakeup(context.now + REASON_AFTER)
     for slot in busy:
         for task in slot.active:
             if not is_unassigned(task) or _is_old(context, task):
