@@ -13,6 +13,7 @@ from manager.deployments.history import list_deployments
 from manager.dispatcher.assignments.stop_barrier import StopBarrier
 from manager.orchestrator import (
     graceful_drain,
+    orchestrator,
     reconcile_state,
     replicated,
     restart,
@@ -22,6 +23,7 @@ from manager.orchestrator import (
 from manager.orchestrator.presence import serves
 from manager.orchestrator.stop_gate import StopGate
 from manager.verdicts import fronts, progress
+from tests.support.fakes.fake_agents import image_of
 from tests.support.finders.cluster_finder import kept
 from tests.support.finders.cluster_finder.judges import data, judge, last_replica, outages, truth
 from tests.support.finders.cluster_finder.judges.progress import MISSING
@@ -293,6 +295,20 @@ def hold_updates_after_a_shutdown(seconds):
     return plant
 
 
+def go_back_a_minute_late(patch):
+    def plan(context, task_plan, view):
+        spec = context.service.spec.task_template
+        if any("unhealthy" in image_of(task) and task.spec != spec for task in task_plan.tasks()):
+            end = context.service.updated_at + dt.timedelta(minutes=1)
+            if context.now < end:
+                task_plan.schedule_wakeup(end)
+                return context.service
+        return really_plan(context, task_plan, view)
+
+    really_plan = orchestrator._plan
+    patch.setattr(orchestrator, "_plan", plan)
+
+
 def replace_no_task(patch):
     patch.setattr(update_steps, "_replace_next", lambda *_: NO_CAUSE)
 
@@ -385,6 +401,12 @@ PLANTED = {
             "        volumes: ['/mnt/shared:/data']\n", ""
         ),
         start_no_old_task_beside_an_attempt,
+        outages.LATE,
+    ),
+    # outages._hangs_alone_at_home
+    "a-hanging-release-outlasts-its-verdict": (
+        kept_text("hanging-release-while-the-home-is-down"),
+        go_back_a_minute_late,
         outages.LATE,
     ),
     # outages._errors_s

@@ -140,9 +140,11 @@ def _cost_s(
         is_touched = is_hanging and (has_local_data(spec) or spec.has_shared_files)
         return start_s + (_VERDICT_S if is_touched else _RESTART_S)
     whole_s = fault.ended_s - fault.began_s + _FAILOVER_S + start_s
+    hit = [run for run in runs if run.machine == fault.target and run.runs_at(fault.began_s - 0.1)]
+    if hit and _hangs_alone_at_home(history, spec, fault, runs):
+        return whole_s + _VERDICT_S
     if _costs_quorum(history, end, fault) or _lacks_other_node(history, spec, end):
         return whole_s
-    hit = [run for run in runs if run.machine == fault.target and run.runs_at(fault.began_s - 0.1)]
     is_tied = has_local_data(spec) or spec.has_loss_grace or spec.has_shared_files
     # Without a place for the lost replica, an update goes on with those that are left.
     if hit and (is_tied or spec.replicas is None or spec.is_one_per_node):
@@ -163,6 +165,14 @@ def _cost_s(
     if _takes_spare_memory(history, spec, end, fault):
         return loss_s + _stop_first_s(history, spec, end, fault)
     return loss_s
+
+
+def _hangs_alone_at_home(history: History, spec: Spec, fault: Fault, runs: list[Run]) -> bool:
+    """Whether a hanging release was sent while the home was down, which has ended the old task."""
+    if spec.order != "start-first" or not has_local_data(spec) or fault.verb not in _LOSSES:
+        return False
+    hangs = any("unhealthy" in run.release and run.started_s >= fault.ended_s for run in runs)
+    return hangs and bool(history.commands_for(spec.service, fault.began_s, fault.ended_s))
 
 
 def _errors_s(history: History, spec: Spec, end: StepEnd, fault: Fault) -> float:
