@@ -45,7 +45,9 @@ def has_outlived_crashes(service: Service, tasks: Sequence[Task], at: dt.datetim
             if has_crashed(service, task)
         )
         longest = max(lives, default=dt.timedelta())
-        if has_crashed(service, recent[-1]) or at <= _start(recent[-1]) + 2 * longest:
+        last = recent[-1]
+        had_crashed = has_crashed(service, last) and last.updated_at <= at
+        if had_crashed or at <= _start(last) + 2 * longest:
             return False
     # Without the crashed tasks, which later ones push out of the history, nothing can be said.
     return any(has_crashed(service, task) for task in tasks)

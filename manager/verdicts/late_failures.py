@@ -82,6 +82,9 @@ def blame_end(
     troubles = outside_causes.find(view, release, current.service, now)
     if any(trouble.start <= release.failed_at < trouble.end for trouble in troubles):
         return now
+    later = (trouble.start for trouble in troubles if trouble.start > release.failed_at)
+    if any(_had_outlived_crashes(view, current.service, start) for start in later):
+        return now  # or the outage would pass for more of the same crashes
     return _recovery_time(view, current)
 
 
@@ -91,11 +94,14 @@ def _had_recovered(view: View, step: DeploymentStep) -> bool:
     if service is None:
         return False
     changed_at = revisions.since_last_change(service)[0].at
-    tasks = view.find(Task, service_id=service.id)
-    deployed = [task for task in tasks if task.created_at < changed_at]
     earlier = [revision for revision, _ in revisions.history(service) if revision.at < changed_at]
     is_first_change = all(revision.number <= step.revision for revision in earlier)
-    return is_first_change and crash_loops.has_outlived_crashes(service, deployed, changed_at)
+    return is_first_change and _had_outlived_crashes(view, service, changed_at)
+
+
+def _had_outlived_crashes(view: View, service: Service, at: dt.datetime) -> bool:
+    tasks = [task for task in view.find(Task, service_id=service.id) if task.created_at < at]
+    return crash_loops.has_outlived_crashes(service, tasks, at)
 
 
 def _recovery_time(view: View, current: progress.ServiceProgress) -> dt.datetime | None:
