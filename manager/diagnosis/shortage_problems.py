@@ -109,7 +109,7 @@ def _victim_reasons(events: Sequence[_Event], now: dt.datetime) -> list[str]:
         ago = f"{format_count(minutes, 'minute')} ago" if minutes > 0 else "just now"
         when = f"{incident.count} times, last {ago}" if incident.count > 1 else ago
         reasons.append(f"{victim_text(shortage) or 'a process was killed'} ({when})")
-    return reasons
+    return list(dict.fromkeys(reasons))
 
 
 def _limit_problems(
@@ -351,6 +351,8 @@ def is_shortage_of(view: View, problem: Problem, service_id: str, now: dt.dateti
 def put_shortages_first(view: View, problems: Sequence[Problem], now: dt.datetime) -> list[Problem]:
     """Return sorted `problems` with the shortages on top. Their symptoms lose their guesses."""
     acute = [p for p in problems if p.severity == "error" and p.reason_code in SHORTAGES]
+    # The other remedies create containers, which needs space.
+    acute.sort(key=lambda problem: problem.reason_code != Reason.DISK_FULL)
     others = []
     for problem in (other for other in problems if other not in acute):
         is_symptom = any(part.is_guess for part in problem.remedy_parts)

@@ -346,6 +346,14 @@ async def test_a_child_that_is_killed_at_its_limit_is_a_problem_of_its_service(s
     assert not await shop.problems()
 
 
+async def test_a_full_disk_comes_before_a_limit_whose_remedy_needs_a_new_task(shop):
+    await shop.run("service update --limit-memory 64M shop_web")
+    web = part(shop, "shop_web", 10, 64)
+    await suffer(shop, ShortageKind.TASK_MEMORY, 3, victim=web, grower=web, process="php")
+    await fill_disk(shop)
+    assert [problem["Name"] for problem in await shop.problems()] == ["m1", "shop_web"]
+
+
 @pytest.mark.parametrize(("ends", "lines"), [(2, 1), (3, 2)])
 async def test_ended_tasks_are_listed_only_if_their_kills_are_not(shop, ends, lines):
     web = part(shop, "shop_web")
