@@ -47,10 +47,11 @@ def has_outlived_crashes(service: Service, tasks: Sequence[Task], at: dt.datetim
         longest = max(lives, default=dt.timedelta())
         last = recent[-1]
         had_crashed = has_crashed(service, last) and last.updated_at <= at
-        if had_crashed or at <= _start(last) + 2 * longest:
+        has_run = last.status.is_up or last.status.ran_s > 0
+        if had_crashed or not has_run or at <= _start(last) + 2 * longest:
             return False
     # Without the crashed tasks, which later ones push out of the history, nothing can be said.
-    return any(has_crashed(service, task) for task in tasks)
+    return any(has_crashed(service, task) and task.updated_at <= at for task in tasks)
 
 
 def repeated_crash(service: Service, tasks: Sequence[Task], count: int) -> Task | None:

@@ -5,6 +5,7 @@ import datetime as dt
 import itertools
 
 import pytest
+from msgspec.structs import replace
 
 from common.model.deployment import FAILED, Deployment, DeploymentStep
 from common.model.task import RestartPolicy, TaskState, TaskStatus
@@ -117,3 +118,25 @@ async def test_a_release_does_not_recover_if_a_crashed_replica_is_not_restarted(
     await release.add_task(2, TaskState.FAILED, ran_s=5)
     assert release.blame_end() is None
     assert release.failure(at(300)).task.slot == 2
+
+
+@pytest.mark.parametrize(
+    ("crashes", "state", "ran_s", "has_outlived"),
+    [
+        (1, TaskState.RUNNING, 0, True),
+        (1, TaskState.FAILED, 70, True),
+        (1, TaskState.PENDING, 0, False),
+        (0, TaskState.FAILED, 70, False),  # the history has lost the earlier crashes
+    ],
+)
+def test_only_a_task_that_ran_after_a_known_crash_has_outlived_it(
+    crashes, state, ran_s, has_outlived
+):
+    def task(state, created_s, updated_s, ran_s):
+        status = TaskStatus(state=state, timestamp=at(updated_s), ran_s=ran_s)
+        made = build.task(service, id=f"task-{created_s}", slot=1, node="node-1", status=status)
+        return replace(made, created_at=at(created_s), updated_at=at(updated_s))
+
+    service = build.service()
+    tasks = [task(TaskState.FAILED, 0, 5, 5)] * crashes + [task(state, 5, 75, ran_s)]
+    assert crash_loops.has_outlived_crashes(service, tasks, at(60)) == has_outlived
