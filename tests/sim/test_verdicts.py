@@ -14,6 +14,7 @@ from manager.deployments.compose_rules import ComposeRules
 from manager.dispatcher.assignments.endpoint_entries import is_serving
 from manager.orchestrator import job_time_limit
 from manager.scheduler.scheduler import Scheduler
+from manager.specs import revisions
 from manager.verdicts import progress
 from manager.verdicts.progress import ProgressState
 from manager.verdicts.rollout_reports import stream_reports
@@ -349,3 +350,17 @@ async def test_a_repeated_update_waits_for_the_next_status_check(cluster, passes
     if passes:
         held.program = Program()
     assert (await cluster.verdict()).verdict == verdict
+
+
+@pytest.mark.parametrize(("author", "words"), [("bob", "again by bob"), ("", "again")])
+async def test_an_overtaken_change_names_who_has_changed_the_service(cluster, author, words):
+    await cluster.create()
+    await cluster.verdict()
+    await cluster.change(image="missing")
+    asked = revisions.current_revision(cluster.services.get("web")).number
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("manager.api.services.current_author", lambda: author)
+        await cluster.change(image="web:3")
+    report = await cluster.verdict(revision=asked)
+    assert report.verdict == "failed"
+    assert f"it was changed {words} before this change had run" in report.reason

@@ -345,6 +345,19 @@ async def test_the_writes_of_a_task_that_never_serves_stop_no_other(is_overtaken
         assert not cluster.view().find(Service, name="s_app")[0].anonymous_volumes[0].is_unwritten
 
 
+async def test_the_files_of_a_failed_release_are_named_only_until_a_release_works():
+    check = {"test": "true", "interval": "2s", "retries": 2}
+    service = {"image": "app:2", "healthcheck": check | {"start_period": "10s"}, "deploy": ROUTED}
+    async with deployed_on_worker(service) as cluster:
+        push_writer(cluster, "app:bad", is_healthy=False, exits_after_s=3, exit_code=1)
+        await deploy(cluster, "s", {"app": service | {"image": "app:bad"}}, code=1)
+        await asyncio.sleep(5)
+        assert "the last failed attempt has written to /data" in await why(cluster)
+        await deploy(cluster, "s", {"app": service | {"image": "app:1"}})
+        assert failed_release_texts(cluster) == ["app:bad"]
+        assert "the last failed attempt" not in await why(cluster)
+
+
 async def test_the_writes_of_a_task_that_has_served_stay_if_it_ends_first():
     async with deployed_on_worker({"image": "app:1", "deploy": ROUTED}) as cluster:
         push_writer(cluster, "app:3")

@@ -15,6 +15,7 @@ from common.model.service import Service, UpdateConfig
 from common.model.task import ContainerSpec, Task, TaskState
 from manager.api import cluster as cluster_api
 from manager.api.rebalance import RebalanceApi
+from manager.orchestrator import way_back
 from manager.orchestrator.rebalance import is_movable
 from tests.support import build
 from tests.support.fakes.fake_agents import running, until
@@ -195,6 +196,18 @@ async def test_an_update_during_a_rebalancing_replaces_the_rebalancing(world: Wo
     assert done.update_status is not None
     assert not done.update_status.rebalancing
     assert world.images(web) == ["web:2"] * 6
+
+
+async def test_undoing_a_change_during_a_rebalancing_keeps_the_release(world: World) -> None:
+    web = await world.create(replicas=6, update=FAST)
+    await world.all_running(web, 6)
+    await world.update(web, image="web:2")
+    await world.state(web, "completed")
+    await world.node("n3", availability=Availability.ACTIVE)
+    await RebalanceApi(world.store).rebalance_service("web")
+    moving = await world.state(web, "updating")
+    target = way_back.rollback_target(moving, replace(moving.spec, labels={"a": "b"}))
+    assert target.task_template.container_spec.image == "web:2"
 
 
 def test_invalid_labels_of_the_cluster_are_refused() -> None:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from common.model.task import TaskState
 from manager.orchestrator import update, update_steps
 from manager.orchestrator.reconcile_state import TaskPlan
 from tests.unit.manager.orchestrator.decisions import (
@@ -61,3 +62,13 @@ def test_an_untried_update_goes_on_unless_the_service_is_switched_off(
     known = context(service, lacks_node=lacks_node)
     status = update_steps.advance(known, task_plan, lambda _: True).update_status
     assert (status and status.state) == state
+
+
+@pytest.mark.parametrize("age", [10, 30])
+def test_of_two_new_tasks_in_a_slot_the_one_that_runs_is_kept(age):
+    service = released("1+", "2", state="updating", replicas=1)
+    runs, prepares = tasks_of(service, [[task(age=20), task("n2", "preparing", age=age)]])
+    task_plan = TaskPlan([runs, prepares])
+    update_steps.advance(context(service), task_plan, lambda _: True)
+    desired = {one.id: one.desired_state for one in task_plan.tasks()}
+    assert desired == {runs.id: TaskState.RUNNING, prepares.id: TaskState.SHUTDOWN}
