@@ -15,7 +15,7 @@ from common.model.extension_labels import DEPENDS_ON
 from common.model.mounts import Mount
 from common.model.node import Availability, EngineDescription, Node
 from common.model.service import ReplicatedJob, Service, ServiceMode, UpdateStatus
-from common.model.task import ContainerSpec, TaskState
+from common.model.task import ContainerSpec, NetworkAttachment, TaskState
 from common.protocol.local_volumes import (
     DISCARD,
     FETCH,
@@ -57,6 +57,20 @@ async def test_a_service_moves_to_the_new_node_of_its_volume(moving: Moving) -> 
     assert sorted(moving.volumes.on["n1"]) == ["data.moved-to-n3"]
     assert said[0] == "stopping service db"
     assert said[-2].endswith("shoal volume rm --node n1 data.moved-to-n3")
+
+
+@pytest.mark.parametrize(("networks", "awaited"), [({"net"}, "n2"), ({"other"}, None)])
+async def test_a_move_waits_for_a_silent_node_that_may_send_requests(moving, networks, awaited):
+    service = await moving.service(constraints=["node.hostname==n1"])
+    moving.volumes.add("n1")
+    prepared = await moving.moves.prepare("data", "n3")
+    [task] = moving.world.tasks(service.id)
+    attachment = NetworkAttachment(network_id="net")
+    await moving.world.put(replace(task, networks_attachments=(attachment,)))
+    node = change_state.find_awaited_node(
+        moving.world.store.view(), prepared.affected_services, prepared.change, {"n2": networks}
+    )
+    assert (node and node.id) == awaited
 
 
 async def test_all_replicas_and_services_with_the_volume_move(moving: Moving) -> None:
