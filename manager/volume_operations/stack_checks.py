@@ -17,7 +17,7 @@ from manager.verdicts import progress
 def working_sites(view: View, names: Sequence[str]) -> list[str]:
     """Return the ids of the other services of these stacks that take visitors, and are ready.
 
-    Beside a route, a published port is rather that of a tool, such as an exporter.
+    In a stack with a route, a published port usually belongs to a tool, such as an exporter.
     """
     sites: list[Service] = []
     for stack in _stacks(view, names):
