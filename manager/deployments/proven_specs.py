@@ -1,4 +1,4 @@
-"""Keeps a rollback from deploying a spec of its target that has never worked. Does no I/O.
+"""Lets a rollback skip specs that have never worked. Does no I/O.
 
 A deployment stores all services, but its success says nothing about those that it has left out, or
 that were stopped, had no replicas or were crashing before. It does judge all pages of the stack, so
@@ -117,7 +117,7 @@ def _without_pins(copy: ServiceSpec, ids: Collection[str]) -> ServiceSpec:
 
 
 def _needs(view: View, spec: ServiceSpec, present: set[_Part]) -> set[_Part]:
-    """Return what `spec` uses, and finds after a rollback only if the target has it.
+    """Return the objects that `spec` uses, and that the rollback's target must contain.
 
     `present` has the parts of the stack, which a rollback may remove.
     """

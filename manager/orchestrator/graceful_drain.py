@@ -62,7 +62,7 @@ def defer_task_stops(
     spared: frozenset[str] = frozenset()
     if drained and dependencies.runs_to_completion(view, service):
         spared = frozenset(task.id for task in drained)
-        # It runs to completion only as long as another service depends on that.
+        # It is spared only while another service waits for its completion.
         task_plan.awaits_other_services |= not service.spec.mode.is_job
     elif drained and context.group is not None:  # a member never runs twice: the others serve
         spared = group_turns.kept_on_drained_nodes(context, task_plan, drained)
