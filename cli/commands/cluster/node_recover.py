@@ -2,12 +2,18 @@
 
 import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import click
 
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError, ServicesNotReady
+from cli.client.errors import (
+    ApiError,
+    CliError,
+    MalformedResponse,
+    ServicesNotReady,
+    ignore_not_found,
+)
 from cli.commands.volumes.volume_moves import machine_is_off_option, old_home_query, old_host_option
 from cli.deploy.consent import has_terminal
 from cli.machines import old_machine
@@ -84,64 +90,112 @@ def recover(
     """
     query = old_home_query(old_host, is_off=is_off) | {"allowEmpty": list(allow_empty)}
     home = _fetch_plan(client, node, query)
-    name = home["Hostname"]
-    for unknown in sorted({*allow_empty} - {volume["Name"] for volume in home["Volumes"]}):
-        click.echo(f"Warning: --allow-empty {unknown}: no service waits for it on {name}", err=True)
+    _warn_of_unused_names(home, allow_empty)
     if not home["Volumes"]:
-        click.echo(f"No service waits for a volume on {name}.")
+        click.echo(f"No service waits for a volume on {home['Hostname']}.")
         return
     old_machine.show_volumes(home["Volumes"])
     given = _Flags(node, yes=yes, is_off=is_off, old_host=old_host, allow_empty=allow_empty)
-    restored = [volume for volume in home["Volumes"] if volume["To"]]
-    if not restored:
-        raise CliError(f"no volume of {name} can be restored{_way_on(home, given)}")
-    daemon = None if home["HasLeft"] else old_machine.find_daemon(client, home, old_host)
+    if not _restored(home):
+        raise CliError(f"no volume of {home['Hostname']} can be restored{_way_on(home, given)}")
+    daemon = _find_old_daemon(client, home, old_host)
     is_unknown = daemon is None and not (is_off or home["HasLeft"])
-    if daemon is not None:
-        click.echo(f"{name} runs at {daemon.host}. If you repair its network, nothing is lost.")
     if dry_run:
-        if is_unknown:
-            click.echo(f"Warning: {old_machine.describe_unknown_state(home)}", err=True)
-        click.echo(f"Nothing was changed{_way_on(home, given) or '.'}")
+        _report_dry_run(home, given, is_unknown=is_unknown)
         return
     _confirm(home, given, is_unknown=is_unknown)
     if daemon is not None:
         old_machine.stop_writers(daemon, home)
-    targets = [f"{volume['Name']}={volume['To']}" for volume in restored]
-    query |= {"to": targets, "stopped": [home["NodeID"]]}
     _show_dns_advice(client, home)  # first, so that the change spreads during the restore
-    followed = min(restored, key=lambda volume: bool(volume.get("IsEmptied")))
-    watcher = VolumeMoveWatcher(client, followed["Name"], "restore", title=f"{name}'s volumes")
-    broken = _broken_before(client, _services(restored))
-    left = [volume for volume in home["Volumes"] if not volume["To"]]
-    needed = [volume for volume in left if not volume.get("Group")]
-    short = _services(left)
-    waits = _describe_waits(home, needed, given._replace(is_off=is_off or is_unknown))
+    waits = _describe_waits(home, given._replace(is_off=is_off or is_unknown))
+    _carry_out(client, home, query, waits)
+
+
+def _carry_out(client: Client, home: Home, query: dict[str, object], waits: Sequence[str]) -> None:
+    """Restore the volumes, and wait for the services. Each error after the restore has `waits`."""
+    broken = _broken_before(client, _services(_restored(home)))
     advice: list[str] = []
     try:
-        try:
-            watcher.start("POST", f"/shoal/nodes/{home['NodeID']}/recover", query, detach=False)
-        except ServicesNotReady as error:
-            if not broken or _still_wait(client, home, restored):
-                raise
-            reason, *advice = str(error).splitlines()  # the advice has to come last
-            click.echo(f"Warning: {reason}", err=True)
-        _wait_for_stacks(
-            client, _services(restored), skipped=short | broken, waiting=_services(needed)
-        )
+        _restore(client, home, query)
+    except ServicesNotReady as error:
+        if not _are_restored(client, home):
+            raise
+        if not broken:
+            _raise_not_ready(error, waits)
+        reason, *advice = str(error).splitlines()  # the advice has to come last
+        click.echo(f"Warning: {reason}", err=True)
+    try:
+        _wait_for_stacks(client, home, broken)
     except (ServicesNotReady, DeployTimeout) as error:
-        if not _still_wait(client, home, restored):
-            click.echo("The backups are restored, but not all services are ready.")
-            error.args = ("\n".join((str(error), *advice, *waits)),)
-        raise
+        _raise_not_ready(error, (*advice, *waits))
     if waits:
         raise CliError("\n".join((*waits, *advice)))
+    _report_success(client, home, broken, advice)
+
+
+def _restore(client: Client, home: Home, query: dict[str, object]) -> None:
+    """Start the restore, and print its steps. Raises ServicesNotReady if it fails, too."""
+    restored = _restored(home)
+    targets = [f"{volume['Name']}={volume['To']}" for volume in restored]
+    query = query | {"to": targets, "stopped": [home["NodeID"]]}
+    followed = min(restored, key=lambda volume: bool(volume.get("IsEmptied")))
+    title = f"{home['Hostname']}'s volumes"
+    watcher = VolumeMoveWatcher(client, followed["Name"], "restore", title=title)
+    watcher.start("POST", f"/shoal/nodes/{home['NodeID']}/recover", query, detach=False)
+
+
+def _are_restored(client: Client, home: Home) -> bool:
+    """Whether the leader confirms that no service waits for the restored volumes any more."""
+    try:
+        plan = ignore_not_found(lambda: _fetch_plan(client, home["NodeID"], {}))
+    except (CliError, OSError, MalformedResponse):  # must not replace the caller's verdict
+        return False
+    if plan is None:  # a removed node is known only as long as it is the home of a volume
+        return True
+    waiting = {volume["Name"] for volume in plan["Volumes"]}
+    return waiting.isdisjoint(volume["Name"] for volume in _restored(home))
+
+
+def _raise_not_ready(error: CliError, lines: Sequence[str]) -> NoReturn:
+    """Raise `error` with further lines. It is the same object, so it keeps its exit code."""
+    click.echo("The backups are restored, but not all services are ready.")
+    error.args = ("\n".join((str(error), *lines)),)
+    raise error
+
+
+def _warn_of_unused_names(home: Home, allow_empty: Iterable[str]) -> None:
+    for name in sorted({*allow_empty} - {volume["Name"] for volume in home["Volumes"]}):
+        reason = f"no service waits for it on {home['Hostname']}"
+        click.echo(f"Warning: --allow-empty {name}: {reason}", err=True)
+
+
+def _find_old_daemon(client: Client, home: Home, old_host: str) -> Client | None:
+    """Return the daemon of the lost node if it answers, and tell the user so."""
+    if home["HasLeft"]:
+        return None
+    daemon = old_machine.find_daemon(client, home, old_host)
+    if daemon is not None:
+        name = home["Hostname"]
+        click.echo(f"{name} runs at {daemon.host}. If you repair its network, nothing is lost.")
+    return daemon
+
+
+def _report_dry_run(home: Home, given: _Flags, *, is_unknown: bool) -> None:
+    if is_unknown:
+        click.echo(f"Warning: {old_machine.describe_unknown_state(home)}", err=True)
+    click.echo(f"Nothing was changed{_way_on(home, given) or '.'}")
+
+
+def _report_success(
+    client: Client, home: Home, broken: Collection[str], advice: Sequence[str]
+) -> None:
+    short = _services(_left(home))
     but = f", except for members of {fmt.truncated_list(sorted(short))}" if short else ""
-    stopped = _stopped_stacks(client, _services(restored))
+    stopped = _stopped_stacks(client, _services(_restored(home)))
     if not (broken or stopped):
-        click.echo(f"The services of {name} run again{but}.")
+        click.echo(f"The services of {home['Hostname']} run again{but}.")
         return
-    click.echo(f"The volumes of {name} are restored{but}.")
+    click.echo(f"The volumes of {home['Hostname']} are restored{but}.")
     for stack in stopped:
         click.echo(f"To start the stopped services of {stack}, run: shoal stack start {stack}")
     if broken:
@@ -150,11 +204,25 @@ def recover(
         click.echo("\n".join((f"Warning: {warning}", *advice)), err=True)
 
 
-def _describe_waits(home: Home, needed: Sequence[Mapping[str, Any]], given: _Flags) -> list[str]:
-    """Return the line about the volumes `needed`, which are not restored, if there are any."""
-    if not needed:
+def _restored(home: Home) -> list[Mapping[str, Any]]:
+    """Return the volumes for which the plan has a new node."""
+    return [volume for volume in home["Volumes"] if volume["To"]]
+
+
+def _left(home: Home) -> list[Mapping[str, Any]]:
+    return [volume for volume in home["Volumes"] if not volume["To"]]
+
+
+def _needed(home: Home) -> list[Mapping[str, Any]]:
+    """Return the volumes that are left on the node, except those of members of a working group."""
+    return [volume for volume in _left(home) if not volume.get("Group")]
+
+
+def _describe_waits(home: Home, given: _Flags) -> list[str]:
+    """Return the line about the volumes that are needed but not restored, if there are any."""
+    if not (needed := _needed(home)):
         return []
-    done = {volume["Name"] for volume in home["Volumes"] if volume["To"]}
+    done = {volume["Name"] for volume in _restored(home)}
     rest = tuple(volume for volume in given.allow_empty if volume not in done)
     way = _way_on(home, given._replace(allow_empty=rest)) or "; see: shoal why"
     names = fmt.truncated_list([volume["Name"] for volume in needed])
@@ -192,11 +260,6 @@ def _last_changed(client: Client, stack: str) -> list[str]:
     """Return the services that the last deployment has changed. It excuses no others."""
     deployments = client.get(f"/shoal/stacks/{stack}/deployments")["Deployments"]
     return [one["Name"] for last in deployments[:1] for one in last["Services"] if one["IsChanged"]]
-
-
-def _still_wait(client: Client, home: Home, restored: Iterable[Mapping[str, Any]]) -> bool:
-    waiting = {volume["Name"] for volume in _fetch_plan(client, home["NodeID"], {})["Volumes"]}
-    return any(volume["Name"] in waiting for volume in restored)
 
 
 def _stack_of(spec: Mapping[str, Any]) -> str | None:
@@ -263,13 +326,14 @@ def _show_dns_advice(client: Client, home: Home) -> None:
         )
 
 
-def _wait_for_stacks(
-    client: Client, restored: Collection[str], *, skipped: Collection[str], waiting: Collection[str]
-) -> None:
-    """Wait for the stacks of the services `restored`, since a database has no route itself.
+def _wait_for_stacks(client: Client, home: Home, broken: set[str]) -> None:
+    """Wait for the stacks of the restored services, since a database has no route itself.
 
-    A stack with a service in `waiting` cannot become ready.
+    A stack with a service that still waits for a volume cannot become ready.
     """
+    restored = _services(_restored(home))
+    waiting = _services(_needed(home))
+    skipped = _services(_left(home)) | broken
     specs = [service["Spec"] for service in client.get("/services")]
     stack_of = {spec["Name"]: _stack_of(spec) for spec in specs}
     stacks = {stack_of.get(name) for name in restored} - {None}

@@ -8,10 +8,11 @@ from click.testing import CliRunner
 
 from cli import main as entry
 from cli.client.client import Client
-from cli.client.errors import ApiError, CliError, NoResponse
+from cli.client.errors import ApiError, CliError, MalformedResponse, NoResponse, ServicesNotReady
 from cli.commands.cluster import node_recover
 from cli.machines import old_machine
 from common.model.extension_labels import STACK
+from common.readiness_verdict import EXIT_CODES, VerdictState
 
 MANAGER, OLD = "ssh://ann@m1:22", "ssh://ann@192.0.2.2:22"
 STEPS = [{"Name": "db", "IsChanged": False}, {"Name": "worker", "IsChanged": True}]
@@ -45,6 +46,8 @@ class Machines:
         if method == "POST":
             self.changes.append((host, query.get("volume") or query["stopped"]))
             self.home = self.left or self.home
+        elif path.endswith("/recover") and isinstance(self.home, Exception):
+            raise self.home
         answer = {
             "info": {"Swarm": {"NodeID": self.node_ids[host]}},
             "silent-homes": [self.home],
@@ -229,3 +232,37 @@ def test_only_an_earlier_failure_excuses_a_restored_service(
     machines.end = {"Error": "db does not run"}
     machines.left = machines.home | {"Volumes": []} if is_restored else None
     assert ("Error: db does not run" in shoal(f"{RECOVER} --machine-is-off")) == fails
+
+
+def failure_of(line):
+    result = CliRunner().invoke(entry.shoal, ["-H", MANAGER, *line.split()])
+    assert isinstance(result.exception, CliError), result.exception
+    return result.exception.exit_code, str(result.exception), result.output
+
+
+@pytest.mark.parametrize("update", ["completed", "paused"])
+@pytest.mark.parametrize(
+    "failure",
+    [ApiError(409, "node m2 is ready"), ConnectionResetError(), MalformedResponse("cut off")],
+)
+def test_the_verdict_survives_a_failed_look_at_the_volumes(machines, awaited, update, failure):
+    machines.services[0] = service("db", "shop", update)
+    machines.end = {"Error": "db is not checked", "Verdict": VerdictState.UNVERIFIED}
+    machines.left = failure
+    code, text, output = failure_of(f"{RECOVER} --machine-is-off")
+    assert (code, text) == (EXIT_CODES[VerdictState.UNVERIFIED], "unverified: db is not checked")
+    assert "are restored" not in output
+
+
+def test_the_verdict_on_the_stack_needs_no_further_answer(machines, awaited, monkeypatch):
+    def refuse(*_):
+        raise ServicesNotReady("web is not checked", VerdictState.UNVERIFIED)
+
+    monkeypatch.setattr(node_recover, "raise_unless_ready", refuse)
+    stays = {"Name": "logs", "Services": ["other"], "To": "", "Obstacle": "it has no backup"}
+    machines.home["Volumes"].append(DATA | stays)
+    machines.left = NoResponse("no answer")
+    code, text, output = failure_of(f"{RECOVER} --machine-is-off")
+    assert code == EXIT_CODES[VerdictState.UNVERIFIED]
+    assert text == "unverified: web is not checked\nservices still wait for logs; see: shoal why"
+    assert output.endswith("The backups are restored, but not all services are ready.\n")
