@@ -63,7 +63,7 @@ class StartupMonitor:
             if _all_serve(found):
                 for site in filter(None, (view.get(Service, id) for id in sites)):
                     if stack_checks.is_down_by_crashes(view, site, since):
-                        # Crashes count only from the time when the files are back.
+                        # Only crashes after the restore count.
                         found[site.spec.name] = progress.evaluate_service(view, site, None, done_at)
             return found
 

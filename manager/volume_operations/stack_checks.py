@@ -1,4 +1,4 @@
-"""Looks at the stacks around the services whose files have changed. Does no I/O."""
+"""Checks the other services of a stack after a restore or move. Does no I/O."""
 
 import datetime as dt
 from collections.abc import Iterator, Sequence
@@ -48,7 +48,10 @@ def rollback_advice(view: View, names: Sequence[str]) -> Iterator[str]:
 
 
 def _is_kept(view: View, release: Deployment) -> bool:
-    """Whether no service of `release` has changed since. A rollback would undo such a fix."""
+    """Whether the failed deployment's specs are still current.
+
+    A later change may be the user's fix, and a rollback would undo it.
+    """
     steps = [step for step in release.steps if step.is_changed and not step.is_pending]
     services = (view.get(Service, step.service_id) for step in steps)
     return bool(steps) and all(
