@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from tests.sim.cluster.steps import change_program, deploy, output_of, placing_on
+from tests.sim.cluster.steps import change_program, deploy, deploy_role, output_of, placing_on
 from tests.support.cluster.backup_repository import BackupRepository
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.cluster.queries import only_process
@@ -194,3 +194,49 @@ async def test_a_restore_does_not_wait_for_a_tool_beside_the_site(shop):
     shop.on_start = lambda _: asyncio.get_running_loop().call_soon(tool.exit, 1)
     await shop.shoal("backup restore shop_db")
     assert not tool.is_running
+
+
+async def test_the_recovery_of_a_removed_node_ends_with_its_verdict(shop):
+    shop["w1"].power_off()
+    await asyncio.sleep(60)
+    await shop.shoal("node rm --force w1")
+    shop.on_start = lambda process: change_program(process, exits_after_s=1, exit_code=1)
+    said = await output_of(shop, RECOVER, code=1)
+    assert "The backups are restored" in said
+    assert "is done, but shop_db" in said
+
+
+async def test_a_restricted_role_can_neither_start_nor_follow_a_restore(shop):
+    """The steps of a running restore name services and nodes, and are not filtered by role."""
+    await fail_a_release(shop, Program(exits_after_s=1, exit_code=1))
+    assert "shoal stack rollback shop" in (await shop.attempt("backup restore shop_db")).output
+    database = only_process(shop, "shop_db")
+    for stack in ("shop", "blog"):
+        for line in ("backup restore shop_db", "volume wait shop_db", RECOVER):
+            said = await output_of(shop, line, code=1, caller=deploy_role(stack))
+            assert said == f"Error: ci may only deploy stack {stack}; this needs the role admin\n"
+    assert database.is_running
+
+
+async def test_a_restore_names_nothing_of_another_stack(shop):
+    blog = {"image": "web:1", "deploy": {"labels": {"shoal.route": "blog.test:80"}}}
+    shop.registry.push("web:2", Program(http_status=500))
+    await deploy(shop, "blog", {"web": blog})
+    await deploy(shop, "blog", {"web": blog | {"image": "web:2"}}, code=1)
+    await fail_a_release(shop, Program(exits_after_s=1, exit_code=1))
+    said = (await shop.attempt("backup restore shop_db")).output
+    assert "shoal stack rollback shop" in said
+    assert "blog" not in said
+
+
+async def test_a_wait_after_a_move_repeats_its_result_and_changes_nothing(shop):
+    moved = await output_of(shop, "volume move shop_rows m1")
+    database = only_process(shop, "shop_db")
+    await asyncio.sleep(60)
+    for name in ("shop_rows", "shop_db", "shop"):
+        first, *steps, last = (await output_of(shop, f"volume wait {name}")).splitlines()
+        assert first.startswith("the move of volume shop_rows to m1 ended at ")
+        assert steps == moved.splitlines()[-1 - len(steps) : -1]
+        assert any(step.startswith("to undo this") for step in steps)
+        assert last == f"The move or restore of {name} is complete."
+    assert database.is_running
