@@ -35,7 +35,8 @@ class ProbeReadings(Generic[R]):
     at: float
     results: Mapping[str, Result[R]]
     silent_s: Mapping[str, float]  # for how long a newer probe has been unanswered
-    first_failures: Mapping[str, float]  # since the last success, also across a time without tasks
+    # The first failed probe since the last good one; kept while the service has no task.
+    first_failures: Mapping[str, float]
 
 
 @dataclasses.dataclass(eq=False, slots=True)
