@@ -346,6 +346,20 @@ async def test_a_child_that_is_killed_at_its_limit_is_a_problem_of_its_service(s
     assert not await shop.problems()
 
 
+async def test_two_incidents_with_the_same_words_give_one_reason(shop):
+    await shop.run("service update --limit-memory 64M shop_web")
+    web = part(shop, "shop_web", 10, 64)
+    for seed, process in enumerate(("php", "cron", "php")):
+        shop.log = ShortageLog(IdGenerator(random.Random(seed)))  # as after a daemon's restart
+        await suffer(shop, ShortageKind.TASK_MEMORY, victim=web, process=process)
+    assert len(await listed(shop)) == 3
+    [problem] = await shop.problems()
+    assert problem["Reasons"] == [
+        "php of shop_web was killed at its memory limit (just now)",
+        "cron of shop_web was killed at its memory limit (just now)",
+    ]
+
+
 async def test_a_full_disk_comes_before_a_limit_whose_remedy_needs_a_new_task(shop):
     await shop.run("service update --limit-memory 64M shop_web")
     web = part(shop, "shop_web", 10, 64)
