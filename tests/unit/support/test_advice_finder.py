@@ -1,8 +1,12 @@
 """The parts of `make advice-finder` that need no lab, and who runs each kind of advice."""
 
+import sys
+from collections import Counter
+
 import pytest
 
-from tests.support.finders.advice_finder import judge, kinds, reading
+from tests.support.finders.advice_finder import judge, kinds, reading, runs
+from tests.support.finders.advice_finder.__main__ import main
 from tests.support.finders.advice_finder.case import (
     MACHINE_TROUBLES,
     SEEDS_PER_LAB,
@@ -11,7 +15,7 @@ from tests.support.finders.advice_finder.case import (
     draw,
     parse,
 )
-from tests.support.finders.advice_finder.runs import by_lab
+from tests.support.finders.advice_finder.runs import Result, by_lab
 from tests.support.paths import ROOT
 
 CASES = {f"seed {seed}": draw(seed) for seed in range(200)}
@@ -198,6 +202,33 @@ def test_the_seeds_have_each_trouble_need_few_labs_and_can_be_repeated():
     words = {word for case in CASES.values() for word in str(case).split()}
     assert words == {*TRAITS, *STACK_TROUBLES, *MACHINE_TROUBLES}
     assert len(list(by_lab(CASES))) == len(CASES) // SEEDS_PER_LAB
+
+
+def played_labs(monkeypatch, *arguments):
+    """Return the cases that the command gives to each lab, without starting one."""
+
+    def play(cases, code):
+        labs.append(cases)
+        return [Result("", "", set(), set())] * len(cases)
+
+    labs = []
+    monkeypatch.setattr(runs, "play", play)
+    monkeypatch.setattr(kinds, "all_kinds", set)  # it would read all of the source
+    monkeypatch.setattr(sys, "argv", ["advice_finder", *arguments])
+    assert main() == 0
+    return labs
+
+
+def test_the_default_run_has_a_fifth_of_the_cases_of_each_kind_of_lab(monkeypatch):
+    played = Counter(case.lab for cases in played_labs(monkeypatch) for case in cases)
+    drawn = Counter(case.lab for case in CASES.values())
+    assert played == {lab: count // 5 for lab, count in drawn.items()}
+
+
+@pytest.mark.parametrize(("text", "seeds"), [("40", range(40)), ("58-61", range(58, 62))])
+def test_given_seeds_are_played_in_a_row(text, seeds, monkeypatch):
+    labs = played_labs(monkeypatch, "--seeds", text)
+    assert [case for cases in labs for case in cases] == [draw(seed) for seed in seeds]
 
 
 @pytest.mark.parametrize("text", ["crush", "dead off"])

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from lab.namespaces import LabError
 from tests.support.finders.advice_finder import kinds, runs
-from tests.support.finders.advice_finder.case import Case, draw, parse
+from tests.support.finders.advice_finder.case import DEFAULT_SEEDS, Case, draw, parse
 from tests.support.finders.advice_finder.runs import Result
 from tests.support.finders.arguments import SEEDS_HELP, parse_seeds, release_code
 
@@ -47,7 +47,7 @@ def _show_kinds(results: list[Result]) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make advice-finder ARGS=", description=__doc__)
-    parser.add_argument("--seeds", type=parse_seeds, default="40", help=SEEDS_HELP)
+    parser.add_argument("--seeds", type=parse_seeds, default=DEFAULT_SEEDS, help=SEEDS_HELP)
     parser.add_argument("--case", help="play these cases, with semicolons between them")
     parser.add_argument("--release", help="run the daemons and command of this release or commit")
     parser.add_argument("--verbose", action="store_true", help="also print the clean cases")

@@ -60,6 +60,8 @@ _LABS = (
     "cut",
     "",
 )
+# The first 40 seeds would reach only two labs.
+DEFAULT_SEEDS = [lab * SEEDS_PER_LAB + offset for lab in range(len(_LABS)) for offset in range(4)]
 
 
 @dataclass(frozen=True)
