@@ -26,7 +26,8 @@ from manager.verdicts import fronts, progress
 from tests.support.fakes.fake_agents import image_of
 from tests.support.finders.cluster_finder import kept
 from tests.support.finders.cluster_finder.judges import data, judge, last_replica, outages, truth
-from tests.support.finders.cluster_finder.judges.progress import MISSING
+from tests.support.finders.cluster_finder.judges.progress import MISSING, UNFINISHED
+from tests.support.finders.cluster_finder.judges.progress import findings as progress_findings
 from tests.support.finders.cluster_finder.judges.way_back import SERVICE_RETURNS
 from tests.support.finders.cluster_finder.recorder import record
 from tests.support.scenarios.text_format import parse
@@ -309,6 +310,16 @@ def go_back_a_minute_late(patch):
     patch.setattr(orchestrator, "_plan", plan)
 
 
+def keep_no_task_on_an_unheard_node(patch):
+    def old_tasks_to_keep(context, slot):
+        is_down = any(reconcile_state.is_on_down_node(context, task) for task in slot.active)
+        is_silent = any(task.node_id in context.silent_nodes() for task in slot.active)
+        return [] if is_down or is_silent else really_keep(context, slot)
+
+    really_keep = update_steps._old_tasks_to_keep
+    patch.setattr(update_steps, "_old_tasks_to_keep", old_tasks_to_keep)
+
+
 def replace_no_task(patch):
     patch.setattr(update_steps, "_replace_next", lambda *_: NO_CAUSE)
 
@@ -409,6 +420,18 @@ PLANTED = {
         go_back_a_minute_late,
         outages.LATE,
     ),
+    "the-home-is-not-yet-down": (
+        kept_text("hanging-release-while-the-home-is-down").replace("+22s", "+2s"),
+        keep_no_task_on_an_unheard_node,
+        outages.LATE,
+    ),
+    "the-old-task-is-not-yet-given-up": (
+        kept_text("hanging-release-while-the-home-is-down")
+        .replace("+22s", "+8s")
+        .replace("+40s", "+30s"),
+        keep_no_task_on_an_unheard_node,
+        outages.LATE,
+    ),
     # outages._errors_s
     "errors-after-a-reboot": (
         kept_text("reboot-during-a-release-with-errors"),
@@ -480,6 +503,24 @@ def test_a_judge_notices_a_planted_bug(text, plant, kind, monkeypatch):
     assert judge(parse(text)).findings == []
     plant(monkeypatch)
     assert kind in {finding.kind for finding in judge(parse(text)).findings}
+
+
+# progress._may_wait_for_room
+STUCK_FRONTS = {
+    "its-app-has-room": ("          placement: {max_replicas_per_node: 1}\n", ""),
+    "its-app-is-not-updated": ("stack restart shop", "service update --force shop_nginx"),
+    "the-app-is-no-dependency": ("        depends_on: [web]\n", ""),
+}
+
+
+@pytest.mark.parametrize(("old", "new"), STUCK_FRONTS.values(), ids=STUCK_FRONTS)
+def test_only_a_dependency_that_waits_for_room_excuses_a_stuck_update(old, new, monkeypatch):
+    scenario = parse(kept_text("restart-behind-an-update-without-room").replace(old, new))
+    assert judge(scenario).findings == []
+    replace_no_task(monkeypatch)
+    # The app may be stuck too, and a verdict has only the first finding of each kind.
+    stuck = (one for one in progress_findings(record(scenario)) if one.kind == UNFINISHED)
+    assert "shop_nginx" in {finding.text.split()[0] for finding in stuck}
 
 
 def test_a_later_command_does_not_excuse_one_whose_own_release_has_not_run(monkeypatch):

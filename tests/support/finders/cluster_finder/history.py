@@ -73,6 +73,8 @@ class Spec:
     status: str
     message: str
     since_s: float = dataclasses.field(compare=False)
+    # The nodes that were down, with a task of it that was given up, just before `since_s`
+    lost_on: frozenset[str] = dataclasses.field(compare=False)
 
     @property
     def has_volume(self) -> bool:

@@ -11,7 +11,7 @@ from common.model.deployment import RUNNING, Deployment
 from common.model.extension_labels import LOSS_GRACE, NETWORK_OF, ROUTE
 from common.model.proxy_network import PROXY
 from common.model.service import Service, UpdateConfig, UpdateStatus
-from common.model.task import Task
+from common.model.task import Task, TaskState
 from manager.store.tables import KINDS
 from manager.store.view import View
 from tests.support.cluster.cluster import SimulatedCluster
@@ -90,6 +90,7 @@ class _Recorder:
         self._open: dict[Process, Run] = {}  # those that have not been seen to end
         self._serving: set[Process] = set()
         self._specs: dict[str, Spec] = {}
+        self._lost: set[tuple[str, str]] = set()
         self._version = -1
         player.observer.on_sample = self._sample
         player.on_write = self._note_write
@@ -178,12 +179,13 @@ class _Recorder:
             return
         self._version = view.version
         services = (service for service in view.all(Service) if service.spec.name != PROXY)
-        specs = {service.spec.name: _spec(service, self._now()) for service in services}
+        specs = {one.spec.name: _spec(one, self._now(), self._lost) for one in services}
         self.history.specs += [
             spec for name, spec in specs.items() if spec != self._specs.get(name)
         ]
         self.history.removals += [(name, self._now()) for name in self._specs.keys() - specs.keys()]
         self._specs = specs
+        self._lost = set(_lost_tasks(view))  # only now, since a new spec may be their cause
         self._note_assignments(view)
 
     def _note_assignments(self, view: View) -> None:
@@ -225,7 +227,7 @@ def _share_files(first: Process, second: Process) -> bool:
     return any(first.path(one.destination) == second.path(one.destination) for one in writable)
 
 
-def _spec(service: Service, now_s: float) -> Spec:
+def _spec(service: Service, now_s: float, lost: set[tuple[str, str]]) -> Spec:
     spec = service.spec
     template = spec.task_template
     container = template.container_spec
@@ -266,7 +268,17 @@ def _spec(service: Service, now_s: float) -> Spec:
         status=status.state,
         message=status.message,
         since_s=now_s,
+        lost_on=frozenset(machine for service_id, machine in lost if service_id == service.id),
     )
+
+
+def _lost_tasks(view: View) -> Iterator[tuple[str, str]]:
+    """Yield the service's ID and the machine of each task that is given up on a down node."""
+    for node in view.all(nodes.Node):
+        if node.status.state is nodes.NodeState.DOWN:
+            for task in view.find(Task, node_id=node.id):
+                if task.status.state <= TaskState.RUNNING < task.desired_state:
+                    yield task.service_id, node.description.hostname
 
 
 def _nodes(cluster: SimulatedCluster) -> dict[str, Node]:

@@ -5,6 +5,7 @@ A step may take a service down for as long as its commands alone do, plus each f
 """
 
 import dataclasses
+import itertools
 from collections.abc import Iterator
 
 from tests.support.finders.cluster_finder.history import NEVER, Fault, History, Run, Spec, StepEnd
@@ -168,11 +169,19 @@ def _cost_s(
 
 
 def _hangs_alone_at_home(history: History, spec: Spec, fault: Fault, runs: list[Run]) -> bool:
-    """Whether a hanging release was sent while the home was down, which has ended the old task."""
+    """Whether a hanging release has come when the home was down, and the old task given up.
+
+    One that comes before the end of the loss grace keeps the old task, however long the fault is.
+    """
     if spec.order != "start-first" or not has_local_data(spec) or fault.verb not in _LOSSES:
         return False
-    hangs = any("unhealthy" in run.release and run.started_s >= fault.ended_s for run in runs)
-    return hangs and bool(history.commands_for(spec.service, fault.began_s, fault.ended_s))
+    later = (run for run in runs if run.started_s >= fault.ended_s)
+    hanging = {run.release for run in later if "unhealthy" in run.release}
+    return any(
+        new.release != old.release and new.release in hanging and fault.target in new.lost_on
+        for old, new in itertools.pairwise(history.specs_of(spec.service))
+        if fault.began_s <= new.since_s <= fault.ended_s + _DETECTION_S
+    )
 
 
 def _errors_s(history: History, spec: Spec, end: StepEnd, fault: Fault) -> float:
