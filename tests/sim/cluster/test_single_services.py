@@ -9,6 +9,7 @@ import pytest
 
 from cli.commands.stacks import stack_run
 from common.model.secret import Secret
+from common.readiness_verdict import EXIT_CODES, VerdictState
 from manager.deployments import history
 from manager.deployments.compose_rules import is_from_compose_file
 from node.api.server import hijack
@@ -435,6 +436,31 @@ async def test_a_rollback_names_the_service_that_gets_another_spec(cluster):
     assert "shop_web gets a spec that has worked, instead of that of deployment 2" in said
     assert "shop_api gets a spec" not in said
     assert "gets a spec" not in await output_of(cluster, "stack rollback --to 1 shop")
+
+
+@pytest.mark.parametrize("target", ["finds it crashing", "leaves it out"])
+async def test_a_rollback_brings_back_no_setting_that_has_only_crashed(cluster, target):
+    def file(mode, api):
+        web = {"image": "web:1", "environment": {"MODE": mode}}
+        return {"web": web, "api": {"image": f"api:{api}"}}
+
+    def crash(process):
+        if process.env.get("MODE") == "broken":
+            process.program = CRASHES
+
+    cluster.on_start = crash
+    await release(cluster, "shop", file("first", api=1), code=0)
+    await release(cluster, "shop", file("broken", api=1))
+    if target == "leaves it out":
+        await release(cluster, "shop api", file("broken", api=2), code=0)
+    else:
+        unverified = EXIT_CODES[VerdictState.UNVERIFIED]
+        await release(cluster, "shop", file("broken", api=2), code=unverified)
+    await release(cluster, "shop", file("mended", api=3), code=0)
+    said = await output_of(cluster, "stack rollback --to 3 shop")
+    assert "shop_web gets a spec that has worked, instead of that of deployment 3" in said
+    assert images(cluster) == ["api:2", "web:1"]
+    assert only_process(cluster, "shop_web").env["MODE"] == "first"
 
 
 async def test_a_correction_takes_back_the_dependency_that_it_has_taken_over(cluster):
