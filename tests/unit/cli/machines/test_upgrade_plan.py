@@ -76,6 +76,13 @@ def test_a_worker_at_the_floor_gets_one_package(managers: str) -> None:
     assert [step.release for step in steps if "w2" in step.ids] == [VERSION]
 
 
+def test_managers_and_a_worker_that_is_down_get_each_release() -> None:
+    steps = plan_steps(cluster("w3", m1=FLOOR, w2=FLOOR, w3=FLOOR), FLOOR)
+    later = RELEASES[RELEASES.index(FLOOR) + 1 :]
+    for name in ("m1", "w3"):
+        assert [step.release for step in steps if name in step.ids] == later
+
+
 THREE = {"m1": LAST, "m2": LAST, "m3": LAST}
 
 

@@ -9,6 +9,7 @@ import pytest
 from common.model.mounts import Mount
 from common.model.task import ContainerSpec
 from common.volumes import database_table
+from common.volumes.data_directories import database_at
 from common.volumes.database_table import MYSQL, POSTGRESQL, REDIS
 from common.volumes.image_settings import ImageSettings, telling_variables
 from common.volumes.service_kind import ServiceRole, classify
@@ -219,6 +220,26 @@ def test_only_a_writable_mount_with_a_source_holds_data(image, fields, has_data)
 def test_only_writing_the_files_of_a_database_makes_a_service_stateful(read_only):
     mount = Mount(source="data", target=DATA[0].target, read_only=read_only)
     assert kind("backup", mounts=(mount,)).is_stateful is not read_only
+
+
+@pytest.mark.parametrize(
+    ("target", "env", "database"),
+    [
+        ("/var/lib/mysql", "", MYSQL),
+        ("/bitnami//redis/data/", "", REDIS),
+        ("/bitnami/mariadb/data", "", MYSQL),
+        ("/var/lib/postgresql", "", POSTGRESQL),
+        ("/var/lib/postgresql/18/docker", "", POSTGRESQL),
+        ("/srv", "PGDATA=/srv/pg", POSTGRESQL),
+        ("/srv/p", "PGDATA=/srv/pg", None),
+        ("/srv", "UPLOADS=/srv/pg", None),
+        ("/var/lib/mysql-files", "", None),
+        ("/var/lib", "", None),
+        ("/data", "", None),
+    ],
+)
+def test_the_target_of_a_mount_tells_whose_data_it_holds(target, env, database):
+    assert database_at(target, [env]) is database
 
 
 def test_data_at_an_unknown_place_may_be_in_any_writable_directory():

@@ -208,6 +208,36 @@ def test_what_was_broken_before_is_named_and_not_awaited(
     assert ("worker; see: shoal why" in said) == ("worker" not in expected)
 
 
+@pytest.mark.parametrize("but", ["", ", except for members of pg"])
+@pytest.mark.parametrize(
+    ("update", "is_stopped", "result"),
+    [
+        ("completed", False, "The services of m2 run again"),
+        ("completed", True, "The volumes of m2 are restored"),
+        ("paused", False, "The volumes of m2 are restored"),
+        ("paused", True, "The volumes of m2 are restored"),
+    ],
+)
+def test_the_result_claims_no_more_than_was_checked(
+    machines, awaited, update, is_stopped, result, but
+):
+    stopped = {"StoppedAt": "2026-01-01T00:00:00Z"}
+    machines.services = [
+        service("db", "shop", update) | (stopped if is_stopped else {}),
+        service("other", "blog") | stopped,
+    ]
+    if but:
+        member = {"Name": "pg-4", "Services": ["pg"], "Group": "pg", "To": ""}
+        machines.home["Volumes"].append(DATA | member | {"Obstacle": "add a machine"})
+    said = shoal(f"{RECOVER} --machine-is-off")
+    lines = said.splitlines()
+    results = [line for line in lines if line.startswith(("The services", "The volumes"))]
+    assert results == [f"{result}{but}."]
+    started = [line.split()[-1] for line in lines if "run: shoal stack start" in line]
+    assert started == ["shop"] * is_stopped
+    assert ("had failed before: db;" in said) == (update == "paused")
+
+
 def test_the_advice_of_the_leader_comes_last(machines, awaited):
     machines.services[0] = service("db", "shop", "paused")
     machines.end = {"Error": "db does not run\ngo back"}

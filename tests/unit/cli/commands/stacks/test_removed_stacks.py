@@ -220,6 +220,24 @@ def test_a_later_holder_of_the_name_neither_reads_nor_deletes_the_variables(team
     assert "rotated" not in str(team.store.view().find(Stack))
 
 
+def test_the_export_of_earlier_holders_ends_with_the_latest(team):
+    def passwords():
+        lines = team.run("stack env export --earlier s").splitlines()
+        return [line.removeprefix("PASSWORD=") for line in lines if line.startswith("PASSWORD=")]
+
+    take_the_name(team)
+    remove(team)
+    team.role, team.caller = "admin", "root"
+    assert passwords() == ["rotated"]  # nobody has taken the name from the second holder yet
+    team.role, team.caller = "deploy", "third"
+    team.enter("third", {"compose.yaml": COMPOSE, ".env": "PASSWORD=third"})
+    team.run("stack deploy s")
+    team.caller = "other"
+    assert passwords() == ["other"]
+    team.role, team.caller = "admin", "root"
+    assert passwords() == ["rotated", "other"]
+
+
 def test_each_holder_of_a_name_returns_with_its_own_variables(team):
     take_the_name(team)
     for _ in range(2):

@@ -57,6 +57,27 @@ async def test_a_stack_comes_back_on_all_its_nodes(disks, nodes, shop):
     assert await error_of(disks.moves.runner.follow_progress("shop")) == ""
 
 
+async def test_only_the_restore_of_a_database_speaks_of_passwords(disks, nodes):
+    for name, image in (("db", "postgres:17"), ("jobs", "redis:7"), ("web", "web:1")):
+        mounts = (Mount(source=f"shop_{name}-data", target="/data"),)
+        container = ContainerSpec(image=image, mounts=mounts)
+        await disks.world.create(f"shop_{name}", container_spec=container, labels={STACK: "shop"})
+    await disks.rest()
+    await nodes.enable()
+    assert await nodes.run() == ""
+
+    async def notes(name):
+        steps = await nodes.restores.restore(RestoreRequest(name=name))
+        return [step.step async for step in steps if "password" in step.step]
+
+    note = "accounts and passwords in {} are those of the backup again"
+    first, advice = await notes("shop_db")
+    assert first == note.format("shop_db")
+    assert advice.endswith(": shoal stack reset-password shop db")
+    assert await notes("shop_jobs") == [note.format("shop_jobs")]
+    assert await notes("shop_web") == []
+
+
 async def test_staging_gets_a_queue_only_by_name(disks, nodes):
     for stack in ("shop", "stage"):
         for name, image in (("db", "postgres:17"), ("jobs", "redis:7")):
