@@ -198,3 +198,13 @@ async def test_without_a_majority_all_members_that_are_down_get_the_cure_at_once
     wanted = [task for task in cluster.store.view().find(Task) if task.desired_state.to_run]
     assert sorted(map(image_of, wanted)) == ["db:0", "db:1", "db:1"]
     assert [image_of(task) for task in serving(cluster)] == ["db:0"]
+
+
+async def test_members_leave_a_node_that_no_longer_meets_their_constraints(cluster):
+    await cluster.deploy(stack((3,)))
+    await cluster.add_workers("w1")
+    [old_node] = {task.node_id for task in serving(cluster)}
+    await asyncio.sleep(30)
+    await cluster.update_node("m1", labels={"off": "yes"})
+    await asyncio.sleep(120)
+    assert [task.node_id == old_node for task in serving(cluster)] == [False] * 3

@@ -329,3 +329,15 @@ def test_no_service_is_smaller_than_the_early_refusal_assumes(network, tmp_path)
     project = load_project(LoadOptions(tmp_path, name="x"), {}, Path.read_bytes)
     [spec] = convert_stack(project, "x")["Services"]
     assert len(json.dumps(spec, separators=(",", ":"))) > stack_size.SERVICE_BYTES_MIN
+
+
+async def test_a_reservation_that_fits_nowhere_is_not_tried_again_and_again():
+    """Only an update beside its old task depends on the nodes' reports, which cause no event."""
+    async with simulated_cluster() as cluster:
+        await cluster.shoal("service create --name web --reserve-memory 5G web:1")
+        await cluster.shoal("service create --detach --name late --reserve-memory 5G web:1")
+        await asyncio.sleep(20)
+        with counting(scheduler.Scheduler, "_retry_later") as attempts:
+            await asyncio.sleep(30)
+        assert len(cluster.running()) == 1
+        assert attempts.call_count < 3

@@ -1,8 +1,10 @@
 """Tests which tasks end when their node has changed."""
 
+import pytest
 from msgspec.structs import replace
 
 from common import generic_resources
+from common.model.extension_labels import REPLICATED
 from common.model.node import Availability, Node
 from common.model.service import UpdateStatus
 from common.model.task import ResourceRequirements, Resources, Task, TaskState
@@ -92,4 +94,28 @@ async def test_a_paused_node_keeps_its_tasks_until_it_is_active_again() -> None:
     await store.update(lambda tx: tx.put(node))
     await loops.settle()
     assert [one.desired_state for one in store.view().all(Task)] == [TaskState.SHUTDOWN]
+    await store.close()
+
+
+@pytest.mark.parametrize(
+    ("settings", "fields", "other_disk", "stays"),
+    [
+        pytest.param({}, {}, "ssd", True, id="another node suits it"),
+        pytest.param({}, {}, "hdd", False, id="none does"),
+        pytest.param({}, {"state": TaskState.STARTING}, "ssd", False, id="it does not serve yet"),
+        pytest.param({}, {"network_task_id": "owner"}, "ssd", False, id="it is a sidecar"),
+        pytest.param({"global_": True}, {"slot": 0}, "ssd", True, id="it is global"),
+        pytest.param({"labels": {REPLICATED: "db"}}, {}, "ssd", False, id="it is in a group"),
+    ],
+)
+async def test_a_task_stays_for_its_successor_only_if_it_can_hand_over(
+    settings, fields, other_disk, stays
+) -> None:
+    store = memory_store()
+    nodes = build.node("n1"), build.node("n2", labels={"disk": other_disk})
+    service = build.service(constraints=["node.labels.disk == ssd"], **settings)
+    task = build.task(service, node="n1", **{"state": TaskState.RUNNING} | fields)
+    await store.update(lambda tx: [tx.put(each) for each in (*nodes, service, task)])
+    await Loops(store, ConstraintEnforcer()).settle()
+    assert [one.desired_state.to_run for one in store.view().all(Task)] == [stays]
     await store.close()
