@@ -69,13 +69,15 @@ CASES_OF_CI = [
     "nginx same-404 at-once",
     "nginx styles at-once start-first keepalive",
 ]
+# A third of the finder's, since two other labs run beside this one. The judge wants quick answers.
+AT_A_TIME = 10
 
 
 @pytest.fixture(scope="module")
 def results(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[dict[str, Future[str]]]:
     tests = [item for item in request.session.items if item.path == request.path]
     selected = [test.callspec.params["case"] for test in tests]
-    with running(cluster, [parse(case) for case in selected], len(selected)) as futures:
+    with running(cluster, [parse(case) for case in selected], AT_A_TIME) as futures:
         yield dict(zip(selected, futures, strict=True))
 
 
