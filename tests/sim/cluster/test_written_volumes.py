@@ -310,6 +310,22 @@ async def test_an_older_redis_keeps_a_dump_that_it_does_not_refuse(program, code
         assert dump.read_bytes() == DUMP_OF_8
 
 
+async def test_a_redis_fails_if_the_dump_that_it_refuses_cannot_be_renamed(monkeypatch):
+    def rename(path, target, plain_rename=Path.rename):
+        if path.name == "dump.rdb":
+            raise OSError(errno.EROFS, "Read-only file system")
+        return plain_rename(path, target)
+
+    async with deployed_on_worker({"image": "redis:8"}) as cluster:
+        dump = app(cluster).path(DUMP)
+        dump.write_bytes(DUMP_OF_8)
+        monkeypatch.setattr(Path, "rename", rename)
+        output = await deploy(cluster, "s", {"app": {"image": "redis:7"}}, code=1)
+        assert "Can't handle RDB format" in output
+        assert "non-zero exit (1)" in (await cluster.shoal("service ps --no-trunc s_app")).output
+        assert dump.read_bytes() == DUMP_OF_8
+
+
 async def test_a_change_from_redis_to_valkey_warns_of_the_dump():
     async with deployed_on_worker({"image": "redis:8"}) as cluster:
         cluster.registry.push("valkey:8", volumes=("/data",))
