@@ -45,11 +45,13 @@ def last_known_to_serve(context: ServiceContext, slot: Slot) -> Iterator[Task]:
             yield task
 
 
-def awaited_task(context: ServiceContext, slot: Slot) -> Task | None:
-    """Return the task that `slot`, which does not serve, is waiting for; None if it is absent."""
+def awaited_task(context: ServiceContext, slot: Slot, beside: int = 1) -> Task | None:
+    """Return the task that `slot`, which does not serve, is waiting for; None if it is absent.
+
+    A long wait is only worthwhile if the task can then run `beside` so many other replicas.
+    """
     if lost := node_waits.long_awaited_task(context, slot):
-        # It is worth so long a wait only if it can then run beside another replica.
-        return lost if lost.slot and context.capacity(lost.slot) > 1 else None
+        return lost if lost.slot and context.capacity(lost.slot) > beside else None
     coming = next((task for task in slot.active if _is_coming(context, slot, task)), None)
     return coming and (node_waits.find_lost_task(context, slot) or coming)
 

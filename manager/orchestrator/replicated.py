@@ -50,6 +50,7 @@ class ReplicatedMode:
 def plan_replicas(context: ServiceContext, task_plan: TaskPlan) -> None:
     """Plan to create or remove tasks, so that the service has its number of replicas."""
     replicas = defaults.replicas(context.service.spec)
+    _keep_lowest_slots(context, task_plan, replicas)
     slots = task_plan.slots()
     filled = {key: slot for key, slot in slots.items() if slot.active}
     dead = {
@@ -65,20 +66,45 @@ def plan_replicas(context: ServiceContext, task_plan: TaskPlan) -> None:
         return
     # A slot that has lost its task comes before a lower number, because the names of its volumes
     # may contain the number.
-    lost = [
-        slot
-        for key, slot in slots.items()
-        if key not in filled
-        and key not in dead
-        and slot.latest_task.desired_state is TaskState.SHUTDOWN
-    ]
+    lost = [slot for slot in slots.values() if _has_lost_its_task(context, slot)]
     lost.sort(key=lambda slot: _stopped_at(context, task_plan, slot), reverse=True)
     # If the service was scaled down while it was stopped, the lowest slots start again.
     lost.sort(key=lambda slot: _number(slot) if slot.latest_task.was_stopped else math.inf)
+    lost.sort(key=lambda slot: not _is_just_emptied(context, task_plan, slot))
     taken = {*filled, *dead, *(slot.key for slot in lost)}
     unused = (number for number in itertools.count(1) if number not in taken)
     for key in itertools.islice(itertools.chain((slot.key for slot in lost), unused), missing):
         fill_slot(context, task_plan, key, slots.get(key))
+
+
+def _has_lost_its_task(context: ServiceContext, slot: Slot) -> bool:
+    """Whether `slot` is empty, but was neither scaled away nor has given up."""
+    if slot.active or slot.latest_task.desired_state is not TaskState.SHUTDOWN:
+        return False
+    return not restart.has_exhausted_restarts(context, slot)
+
+
+def _is_just_emptied(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> bool:
+    return slot.latest_task.id in task_plan.changed and _has_lost_its_task(context, slot)
+
+
+def _keep_lowest_slots(context: ServiceContext, task_plan: TaskPlan, replicas: int) -> None:
+    """Refill the slots whose places surplus ones would take, if the numbers matter.
+
+    Surplus slots run on while a scaling down waits at the gate. An older gap stays, because a
+    higher slot has long since taken its place, and may have newer data.
+    """
+    slots = task_plan.slots().values()
+    emptied = [slot for slot in slots if _is_just_emptied(context, task_plan, slot)]
+    if not emptied or not _uses_slot_numbers(context.service):
+        return
+    taken = [s for s in slots if s.active or restart.has_exhausted_restarts(context, s)]
+    if len(taken) + len(emptied) <= replicas:
+        return
+    lowest = {slot.key for slot in sorted(taken + emptied, key=_number)[:replicas]}
+    for slot in emptied:
+        if slot.key in lowest:
+            fill_slot(context, task_plan, slot.key, slot)
 
 
 def _scale_down(

@@ -134,7 +134,7 @@ class StopGate:
                 continue
             if key in self._stopping or self._is_refilled(slot):
                 return _start_cause(context, slot.latest_task)
-            task = awaited_task(context, slot)
+            task = awaited_task(context, slot, beside=0 if self._has_surplus else 1)
             if task is not None and not (self._is_rollback and _may_take_long(context, slot)):
                 return _cause(context, task)
         return NO_CAUSE
@@ -146,11 +146,18 @@ class StopGate:
             return False
         if restart.has_exhausted_restarts(context, slot):
             return False
-        taken = sum(
-            bool(other.active) or restart.has_exhausted_restarts(context, other)
-            for other in self._task_plan.slots().values()
+        return self._count_taken_slots() < defaults.replicas(context.service.spec)
+
+    @functools.cached_property
+    def _has_surplus(self) -> bool:
+        """Whether a scaling down is unfinished, so that the last serving slot will go anyway."""
+        return self._count_taken_slots() > defaults.replicas(self._context.service.spec)
+
+    def _count_taken_slots(self) -> int:
+        return sum(
+            bool(slot.active) or restart.has_exhausted_restarts(self._context, slot)
+            for slot in self._task_plan.slots().values()
         )
-        return taken < defaults.replicas(context.service.spec)
 
     def _replaces_all_at_once(self) -> bool:
         if self._motive is not Motive.UPDATE:

@@ -33,16 +33,22 @@ class HeldScaling(NamedTuple):
     is_long: bool  # it may last as long as a loss grace
 
 
+def has_surplus(view: View, service: Service) -> bool:
+    """Whether `service` has replicas that a scaling down has yet to remove, and some that stay."""
+    replicas = defaults.replicas(service.spec)
+    if service.spec.mode.replicated is None or not replicas or service.stopped_at is not None:
+        return False
+    tasks = view.find(Task, service_id=service.id)
+    return len({task.slot for task in tasks if should_run(task)}) > replicas
+
+
 def of_scaling(
     view: View, service: Service, now: dt.datetime, silent: SilentNodes
 ) -> HeldScaling | None:
     """Return what the surplus replicas of `service` wait for, or None."""
-    replicas = defaults.replicas(service.spec)
-    if service.spec.mode.replicated is None or not replicas or service.stopped_at is not None:
+    if not has_surplus(view, service):
         return None
     tasks = view.find(Task, service_id=service.id)
-    if len({task.slot for task in tasks if should_run(task)}) <= replicas:
-        return None
     context, task_plan = _context(view, service, now, silent), TaskPlan(tasks)
     gate = StopGate(context, task_plan, Motive.REMOVE)
     slots = [slot for slot in task_plan.slots().values() if slot.active]

@@ -406,6 +406,8 @@ def _evaluate_long_running(
     excused = _excused(view, service, tasks) if 0 < len(running) < wanted and not is_global else 0
     if len(running) + len(ended) + excused != wanted or serving > len(running):
         return _waiting(text, _task_error(tasks))
+    if not is_global and _may_keep_idle_slot(view, service, tasks):
+        return _waiting(text, _task_error(tasks))
     watched = _watched(service, running, everything, now) if now is not None else []
     if _with_reason(watched, Reason.BOOTING):
         return ServiceProgress(f"{text}: {_BOOTING}", ProgressState.LIVE, _BOOTING)
@@ -636,6 +638,16 @@ def _has_check(service: Service) -> bool:
 
 def _waiting(text: str, reason: str) -> ServiceProgress:
     return ServiceProgress(f"{text}: {reason}" if reason else text, reason=reason)
+
+
+def _may_keep_idle_slot(view: View, service: Service, tasks: Sequence[Task]) -> bool:
+    """Whether a scaling down has yet to choose between slots that run and slots that do not."""
+    active = list(filter(should_run, tasks))
+    slots = {task.slot for task in active}
+    if len(slots) <= defaults.replicas(service.spec):
+        return False
+    up = {task.slot for task in active if task.status.state is TaskState.RUNNING}
+    return bool(slots - up - unavailable_nodes.held_by_loss_grace(view, service).keys())
 
 
 def _task_error(tasks: Sequence[Task]) -> str:

@@ -163,6 +163,9 @@ def _with_held_scaling(
         return found
     held = held_stops.of_scaling(view, found.service, now, silent)
     if held is None:
+        # The replicas that run may be the very ones that the next pass removes.
+        if found.is_ready and held_stops.has_surplus(view, found.service):
+            return dataclasses.replace(found, text="scaling down", state=ProgressState.WAITING)
         return found
     if held.is_long and found.is_ready:  # as in an update, a node that is down follows later
         return dataclasses.replace(found, text=held.text)

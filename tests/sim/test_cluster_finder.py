@@ -4,7 +4,7 @@ import pytest
 
 from manager.deployments import partial_rollbacks, pinned_versions
 from manager.dispatcher.liveness import liveness
-from manager.orchestrator import dependencies, orchestrator, reconcile_state, stop_gate
+from manager.orchestrator import dependencies, orchestrator, reconcile_state, replicated, stop_gate
 from tests.support.cluster.command import Result
 from tests.support.finders.cluster_finder import kept
 from tests.support.finders.cluster_finder.__main__ import main
@@ -97,6 +97,10 @@ def make_room_with_the_last_replica(patch):
     patch.setattr(stop_gate.StopGate, "has_other_replica", lambda *_: True)
 
 
+def keep_any_slot(patch):
+    patch.setattr(replicated, "_keep_lowest_slots", lambda *_: None)
+
+
 def stop_owners_first(patch):
     patch.setattr(TaskManager, "may_have_process", False)
 
@@ -167,6 +171,7 @@ PLANTED = [
         {scope.CANCELLED},
     ),
     (kept_text("no-deps-after-a-failed-migration"), await_migrations_in_restarts, {progress.FAILS}),
+    (kept_text("scale-down-while-the-lowest-slot-is-lost"), keep_any_slot, {progress.HIGH_SLOT}),
     (REBOOT, start_beside_a_stopping_task, {data.TWO_WRITERS}),
     (SILENT_NODE, overlook_silence, {outages.LATE}),
     (LAST_NODE, make_room_with_the_last_replica, {outages.LATE}),

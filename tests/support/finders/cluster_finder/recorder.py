@@ -265,6 +265,7 @@ def _spec(service: Service, now_s: float, lost: set[tuple[str, str]]) -> Spec:
         has_route=ROUTE in spec.labels,
         has_loss_grace=LOSS_GRACE in spec.labels,
         is_sidecar=NETWORK_OF in spec.labels,
+        is_numbered=".Task.Slot" in container.hostname,
         status=status.state,
         message=status.message,
         since_s=now_s,

@@ -26,6 +26,7 @@ SHAPES = {
     "delay": 0.08,
     "tight": 0.4,
     "grace": 0.15,
+    "numbered": 0.25,
     "workers": 0.3,
     "labelled": 0.03,
     "volume": 0.08,
@@ -65,6 +66,7 @@ class Server:
     constraint: str = ""
     mount: str = ""  # SOURCE:TARGET
     has_route: bool = False
+    hostname: str = ""
 
     @property
     def image(self) -> str:
@@ -105,6 +107,7 @@ class Server:
         port = host_port if self.limit == "port" else f"{self.port}:80"
         entry = {
             "image": self.image,
+            "hostname": self.hostname,
             "ports": None if self.has_route else [port],
             "volumes": [self.mount] if self.mount else None,
             "deploy": _given(deploy),
@@ -117,6 +120,7 @@ class Server:
         mode = "mode=host," if self.limit == "port" else ""
         values = {
             "name": self.key,
+            "hostname": self.hostname,
             "mode": "global" if self.replicas is None else None,
             "replicas": None if self.replicas == 1 else self.replicas,
             "publish": None if self.has_route else f"{mode}published={self.port},target=80",
@@ -212,6 +216,8 @@ def _draw_web(rng: random.Random, shapes: Collection[str]) -> Server:
         web.limit = rng.choice(["per-node", "per-node", "port", "memory"])
     if "grace" in shapes:
         web.loss_grace = "3m"
+    if "numbered" in shapes and web.replicas not in (None, 1):
+        web.hostname = "web{{.Task.Slot}}"
     if "workers" in shapes:
         web.constraint = "node.role==worker"
     if "labelled" in shapes:

@@ -78,6 +78,13 @@ LAST_REPLICA = {
         REMOVE, [SERVES, REBOOTS], "waits for replica 2, which node n2 is starting again"
     ),
     "the other's node is down": Stop(REMOVE, [SERVES, task("down")], for_down(2)),
+    "it would not fit beside this one after its long grace": Stop(
+        REMOVE, [SERVES, task("down")], "", LONG_GRACE, fitting=1
+    ),
+    "it need not fit beside a surplus one": Stop(
+        UPDATE, [SERVES, task("down")], for_down(2), LONG_GRACE | {"replicas": 1}, fitting=1
+    ),
+    "but it has to fit": Stop(REMOVE, [SERVES, task("down")], "", LONG_GRACE | {"replicas": 1}),
     "the other's node is silent": Stop(
         REMOVE, [SERVES, task("silent")], FOR_SILENT, silent="silent"
     ),

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from tests.support.finders.cluster_finder.history import Command, History, Spec, StepEnd
+from tests.support.finders.cluster_finder.history import Command, History, Spec, StepEnd, listed
 from tests.support.finders.cluster_finder.judges.expectations import (
     AFTERMATH_S,
     Finding,
@@ -23,7 +23,8 @@ ENDLESS = "progress: a command does not end"
 UNEXPLAINED = "progress: `why` does not name a service that is down"
 WAKE_UP = "progress: a control loop overlooks work"  # the loop's name follows
 FAILS = "progress: a good command fails on a calm cluster"
-KINDS = (MISSING, UNFINISHED, ENDLESS, UNEXPLAINED, WAKE_UP, FAILS)
+HIGH_SLOT = "progress: scaling down keeps a higher slot instead of a lower one"
+KINDS = (MISSING, UNFINISHED, ENDLESS, UNEXPLAINED, WAKE_UP, FAILS, HIGH_SLOT)
 # Others may find nothing to do, or nothing to go back to.
 _ALWAYS_POSSIBLE = (
     *(f"stack {verb}" for verb in ("deploy", "stop", "start", "restart", "rm", "env set")),
@@ -46,6 +47,7 @@ def findings(history: History) -> Iterator[Finding]:
             is_alone = history.commands_within(since_s, command.ended_s) == [command]
             if is_alone and not history.faults_within(since_s, command.ended_s):
                 yield Finding(ENDLESS, command.ended_s, f"{command} still runs")
+    yield from _of_slots(history, history.ends[-1])
     yield from _of_why(history, history.ends[-1])
     for text, at_s in history.missed_wake_ups.items():
         yield Finding(f"{WAKE_UP}: {text.split()[0]}", at_s, text)
@@ -149,6 +151,17 @@ def _has_had_time(history: History, spec: Spec, end: StepEnd) -> bool:
 
 def _was_disturbed(history: History, spec: Spec) -> bool:
     return is_disturbed(history, history.first_asked_s(spec), spec.since_s)
+
+
+def _of_slots(history: History, end: StepEnd) -> Iterator[Finding]:
+    for spec in history.servers(end.at_s):
+        if not (spec.is_numbered and spec.replicas):
+            continue
+        wanted = {f"{spec.service}.{number + 1}" for number in range(spec.replicas)}
+        runs = [run for run in history.runs_of(spec.service) if run.runs_at(end.at_s)]
+        surplus = [run for run in runs if run.slot not in wanted and run.signal_s > end.at_s]
+        if surplus and wanted - {run.slot for run in runs}:
+            yield Finding(HIGH_SLOT, end.at_s, f"{listed(surplus)}, of {spec.replicas} replicas")
 
 
 def _of_why(history: History, end: StepEnd) -> Iterator[Finding]:

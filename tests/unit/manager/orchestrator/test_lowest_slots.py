@@ -1,0 +1,36 @@
+"""Tests which slot stays if a lower one has no task, and the numbers matter."""
+
+import pytest
+
+from common.model.task import TaskState
+from manager.orchestrator.reconcile_state import TaskPlan, should_run
+from manager.orchestrator.replicated import plan_replicas
+from tests.support import build
+from tests.unit.manager.orchestrator.decisions import context, past, task, tasks_of
+
+NUMBERED, PLAIN = "web:{{.Task.Slot}}", "web:1"
+
+
+def slots_after_pass(image, slots, *, evicts_first):
+    service = build.service(image=image, replicas=1)
+    tasks = tasks_of(service, slots)
+    task_plan = TaskPlan(tasks)
+    if evicts_first:
+        task_plan.set_desired_state(tasks[0], TaskState.SHUTDOWN)
+    plan_replicas(context(service), task_plan)
+    return sorted(task.slot for task in task_plan.tasks() if should_run(task))
+
+
+@pytest.mark.parametrize(("image", "slots"), [(NUMBERED, [1, 2]), (PLAIN, [2])])
+def test_a_slot_that_is_lost_beside_a_surplus_one_is_refilled_if_its_number_matters(image, slots):
+    assert slots_after_pass(image, [task("lost"), task("n2")], evicts_first=True) == slots
+
+
+def test_a_higher_slot_that_has_long_since_taken_the_place_keeps_it():
+    assert slots_after_pass(NUMBERED, [past("n1"), task("n2")], evicts_first=False) == [2]
+
+
+@pytest.mark.parametrize("image", [NUMBERED, PLAIN])
+def test_a_lost_slot_comes_before_one_that_was_scaled_away_during_a_stop(image):
+    slots = [task("lost"), past("n2", was_stopped=True)]
+    assert slots_after_pass(image, slots, evicts_first=True) == [1]
