@@ -22,6 +22,7 @@ from manager.orchestrator import (
 )
 from manager.orchestrator.presence import serves
 from manager.orchestrator.stop_gate import StopGate
+from manager.scheduler.nodeset import NodeSet
 from manager.verdicts import fronts, progress
 from tests.support.fakes.fake_agents import image_of
 from tests.support.finders.cluster_finder import kept
@@ -324,6 +325,11 @@ def replace_no_task(patch):
     patch.setattr(update_steps, "_replace_next", lambda *_: NO_CAUSE)
 
 
+def place_tasks_on_silent_nodes(patch):
+    nobody = property(lambda _: frozenset(), lambda *_: None)
+    patch.setattr(NodeSet, "silent", nobody, raising=False)
+
+
 def return_to_the_previous_spec(patch):
     patch.setattr(way_back, "rollback_target", lambda service, _: service.spec)
 
@@ -360,6 +366,13 @@ PLANTED = {
         kept_text("global-update-during-a-reboot"),
         update_serving_replicas_first,
         last_replica.GLOBAL_UPDATE,
+    ),
+    # outages._has_stopped_container
+    "prepared-container-has-started": (
+        kept_text("start-of-a-prepared-container-on-a-hung-node")
+        + "\nfreeze w1\n+10s shoal service scale shop_web=3\n+30s thaw w1\n",
+        place_tasks_on_silent_nodes,
+        outages.HUNG_NODE,
     ),
     # last_replica._withdrawn_s
     "stale-table": (STALE_TABLE, open_the_gate, last_replica.UPDATE),

@@ -78,11 +78,21 @@ def _has_stopped_container(history: History, service: str, machine: str, at_s: f
     stops = [command for command in commands if command.request.command == "stack stop"]
     runs = (run for run in history.runs_of(service) if run.started_s < at_s)
     last_runs = {run.slot: run for run in runs}.values()
-    return any(
+    has_run = any(
         run.machine == machine and run.runs_within(stop.began_s, stop.ended_s)
         for run in last_runs
         for stop in stops
     )
+    # The successor of an ended task is prepared during its restart delay.
+    ends = [run.ended_s for run in last_runs]
+    is_prepared = any(
+        abs(assigned_s - ended_s) < 1 and 0 <= stop.began_s - assigned_s <= _RESTART_S
+        for name, node, assigned_s in history.assignments.values()
+        if (name, node) == (service, machine)
+        for ended_s in ends
+        for stop in stops
+    )
+    return has_run or is_prepared
 
 
 def _is_comparable(history: History, spec: Spec, end: StepEnd) -> bool:
