@@ -351,7 +351,7 @@ def is_shortage_of(view: View, problem: Problem, service_id: str, now: dt.dateti
 def put_shortages_first(view: View, problems: Sequence[Problem], now: dt.datetime) -> list[Problem]:
     """Return sorted `problems` with the shortages on top. Their symptoms lose their guesses."""
     acute = [p for p in problems if p.severity == "error" and p.reason_code in SHORTAGES]
-    # A rollback or update needs disk space, so list that first.
+    # A rollback or update needs disk space, so a full disk comes first.
     acute.sort(key=lambda problem: problem.reason_code != Reason.DISK_FULL)
     others = []
     for problem in (other for other in problems if other not in acute):

@@ -112,7 +112,7 @@ def recover(
 
 
 def _carry_out(client: Client, home: Home, query: dict[str, object], waits: Sequence[str]) -> None:
-    """Restore the volumes, and wait for the services. Each error after the restore has `waits`."""
+    """Restore the volumes, and wait for the services. If they fail, the error ends with `waits`."""
     broken = _broken_before(client, _services(_restored(home)))
     advice: list[str] = []
     try:
@@ -134,7 +134,7 @@ def _carry_out(client: Client, home: Home, query: dict[str, object], waits: Sequ
 
 
 def _restore(client: Client, home: Home, query: dict[str, object]) -> None:
-    """Start the restore, and print its steps. Raises ServicesNotReady if it fails, too."""
+    """Start the restore, and print its steps. A failed restore also raises ServicesNotReady."""
     restored = _restored(home)
     targets = [f"{volume['Name']}={volume['To']}" for volume in restored]
     query = query | {"to": targets, "stopped": [home["NodeID"]]}

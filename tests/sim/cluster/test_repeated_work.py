@@ -332,7 +332,7 @@ def test_no_service_is_smaller_than_the_early_refusal_assumes(network, tmp_path)
 
 
 async def test_a_reservation_that_fits_nowhere_is_not_tried_again_and_again():
-    """Only an update beside its old task depends on the nodes' reports, which cause no event."""
+    """Only a task that waits beside its old one is retried by a timer."""
     async with simulated_cluster() as cluster:
         await cluster.shoal("service create --name web --reserve-memory 5G web:1")
         await cluster.shoal("service create --detach --name late --reserve-memory 5G web:1")

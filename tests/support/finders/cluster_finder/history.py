@@ -70,7 +70,7 @@ class Spec:
     has_route: bool
     has_loss_grace: bool
     is_sidecar: bool
-    is_numbered: bool  # its tasks know their slots
+    is_numbered: bool  # its hostname contains the slot
     status: str
     message: str
     since_s: float = dataclasses.field(compare=False)

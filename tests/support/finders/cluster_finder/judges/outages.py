@@ -73,7 +73,7 @@ def _on_hung_nodes(history: History) -> Iterator[Finding]:
 
 
 def _has_stopped_container(history: History, service: str, machine: str, at_s: float) -> bool:
-    """Whether `stack stop` has left a container there, whose own files a start has to get back."""
+    """Whether `stack stop` has left a container there, even an unstarted one. A start takes it."""
     commands = history.commands_for(service, 0, at_s)
     stops = [command for command in commands if command.request.command == "stack stop"]
     runs = (run for run in history.runs_of(service) if run.started_s < at_s)
