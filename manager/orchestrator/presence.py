@@ -48,7 +48,7 @@ def last_known_to_serve(context: ServiceContext, slot: Slot) -> Iterator[Task]:
 def awaited_task(context: ServiceContext, slot: Slot, beside: int = 1) -> Task | None:
     """Return the task that `slot`, which does not serve, is waiting for; None if it is absent.
 
-    A long wait is only worthwhile if the task can then run `beside` so many other replicas.
+    A long wait counts only if the task then fits next to `beside` other replicas.
     """
     if lost := node_waits.long_awaited_task(context, slot):
         return lost if lost.slot and context.capacity(lost.slot) > beside else None

@@ -66,7 +66,7 @@ def plan_replicas(context: ServiceContext, task_plan: TaskPlan) -> None:
         return
     # A slot that has lost its task comes before a lower number, because the names of its volumes
     # may contain the number.
-    lost = [slot for slot in slots.values() if _has_lost_its_task(context, slot)]
+    lost = [slot for slot in slots.values() if restart.has_lost_its_task(context, slot)]
     lost.sort(key=lambda slot: _stopped_at(context, task_plan, slot), reverse=True)
     # If the service was scaled down while it was stopped, the lowest slots start again.
     lost.sort(key=lambda slot: _number(slot) if slot.latest_task.was_stopped else math.inf)
@@ -77,15 +77,10 @@ def plan_replicas(context: ServiceContext, task_plan: TaskPlan) -> None:
         fill_slot(context, task_plan, key, slots.get(key))
 
 
-def _has_lost_its_task(context: ServiceContext, slot: Slot) -> bool:
-    """Whether `slot` is empty, but was neither scaled away nor has given up."""
-    if slot.active or slot.latest_task.desired_state is not TaskState.SHUTDOWN:
-        return False
-    return not restart.has_exhausted_restarts(context, slot)
-
-
 def _is_just_emptied(context: ServiceContext, task_plan: TaskPlan, slot: Slot) -> bool:
-    return slot.latest_task.id in task_plan.changed and _has_lost_its_task(context, slot)
+    if not restart.has_lost_its_task(context, slot):
+        return False
+    return any(task.id in task_plan.changed for task in slot.tasks)
 
 
 def _keep_lowest_slots(context: ServiceContext, task_plan: TaskPlan, replicas: int) -> None:
@@ -98,7 +93,7 @@ def _keep_lowest_slots(context: ServiceContext, task_plan: TaskPlan, replicas: i
     emptied = [slot for slot in slots if _is_just_emptied(context, task_plan, slot)]
     if not emptied or not _uses_slot_numbers(context.service):
         return
-    taken = [s for s in slots if s.active or restart.has_exhausted_restarts(context, s)]
+    taken = [slot for slot in slots if restart.is_taken(context, slot)]
     if len(taken) + len(emptied) <= replicas:
         return
     lowest = {slot.key for slot in sorted(taken + emptied, key=_number)[:replicas]}

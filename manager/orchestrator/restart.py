@@ -225,6 +225,16 @@ def has_exhausted_restarts(context: ServiceContext, slot: Slot) -> bool:
     )
 
 
+def is_taken(context: ServiceContext, slot: Slot) -> bool:
+    """Whether `slot` counts as one of the replicas."""
+    return bool(slot.active) or has_exhausted_restarts(context, slot)
+
+
+def has_lost_its_task(context: ServiceContext, slot: Slot) -> bool:
+    """Whether `slot` is empty, but was neither scaled away nor has given up."""
+    return not is_taken(context, slot) and slot.latest_task.desired_state is TaskState.SHUTDOWN
+
+
 def start_delayed_tasks(context: ServiceContext, task_plan: TaskPlan, *, start_first: bool) -> None:
     """Start tasks whose restart delay has passed, and whose predecessor has stopped.
 

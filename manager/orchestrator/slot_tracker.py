@@ -60,11 +60,7 @@ class SlotTracker:
         self._last = _highest(slots)  # scaling down may leave gaps below it
         self._follow(context, task_plan)
         # Empty slots that the service no longer needs. Later passes do not check them.
-        self._vacant = {
-            key
-            for key, slot in slots.items()
-            if not slot.active and not restart.has_exhausted_restarts(context, slot)
-        }
+        self._vacant = {key for key, slot in slots.items() if not restart.is_taken(context, slot)}
         if self._updates:
             self._waiting = dict.fromkeys(update_slots.pending_slots(context, slots.values()))
 
@@ -85,7 +81,7 @@ class SlotTracker:
         )
         for count, (key, own) in enumerate(groups.items(), 1):
             slot = Slot(key, tuple(sorted(own, key=by_age) if len(own) > 1 else own))
-            if slot.active or restart.has_exhausted_restarts(context, slot):
+            if restart.is_taken(context, slot):
                 filled += 1
                 if not _rests(context, slot):
                     found._changed[key] = None
@@ -270,7 +266,7 @@ def refill_slots(context: ServiceContext, task_plan: TaskPlan) -> None:
     Call this only if the number of replicas is unchanged.
     """
     for key, slot in task_plan.slots().items():
-        if not slot.active and not restart.has_exhausted_restarts(context, slot):
+        if not restart.is_taken(context, slot):
             fill_slot(context, task_plan, key, slot)
 
 

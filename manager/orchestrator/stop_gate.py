@@ -21,7 +21,7 @@ import enum
 import functools
 
 from common.model.node import Availability
-from common.model.task import Task, TaskState
+from common.model.task import Task
 from common.reason_codes import NO_CAUSE, Cause, Reason
 from manager.orchestrator import group_turns, node_waits, restart, update
 from manager.orchestrator.presence import awaited_task, last_known_to_serve, serves
@@ -141,12 +141,9 @@ class StopGate:
 
     def _is_refilled(self, slot: Slot) -> bool:
         """Whether another loop has emptied `slot`, so that this pass gives it a task."""
-        context, last = self._context, slot.latest_task
-        if slot.active or last.desired_state is not TaskState.SHUTDOWN:
+        if not restart.has_lost_its_task(self._context, slot):
             return False
-        if restart.has_exhausted_restarts(context, slot):
-            return False
-        return self._count_taken_slots() < defaults.replicas(context.service.spec)
+        return self._count_taken_slots() < defaults.replicas(self._context.service.spec)
 
     @functools.cached_property
     def _has_surplus(self) -> bool:
@@ -154,10 +151,8 @@ class StopGate:
         return self._count_taken_slots() > defaults.replicas(self._context.service.spec)
 
     def _count_taken_slots(self) -> int:
-        return sum(
-            bool(slot.active) or restart.has_exhausted_restarts(self._context, slot)
-            for slot in self._task_plan.slots().values()
-        )
+        slots = self._task_plan.slots().values()
+        return sum(restart.is_taken(self._context, slot) for slot in slots)
 
     def _replaces_all_at_once(self) -> bool:
         if self._motive is not Motive.UPDATE:

@@ -646,7 +646,7 @@ def _may_keep_idle_slot(view: View, service: Service, tasks: Sequence[Task]) -> 
     slots = {task.slot for task in active}
     if len(slots) <= defaults.replicas(service.spec):
         return False
-    up = {task.slot for task in active if task.status.state is TaskState.RUNNING}
+    up = {task.slot for task in active if _runs(view, task)}
     return bool(slots - up - unavailable_nodes.held_by_loss_grace(view, service).keys())
 
 

@@ -1,6 +1,7 @@
 """A drain or a scaling down that spares the last serving replica says what it waits for."""
 
 import asyncio
+import json
 
 import pytest
 
@@ -117,8 +118,28 @@ async def test_a_scaling_keeps_the_lowest_slots_volume_and_says_that_it_is_away(
         await cluster.until(lambda: slots(cluster) == ["1"], 30)
 
 
+@pytest.mark.parametrize("after_s", [4, 20])
+async def test_a_deployment_does_not_count_the_replica_that_it_removes(after_s):
+    def write(replicas):
+        deploy = {"replicas": replicas, "placement": {"constraints": ["node.role==worker"]}}
+        web = {"image": "web:1", "environment": ["ID={{.Task.Slot}}"], "volumes": ["data:/data"]}
+        volumes = {"data": {"name": "data{{.Task.Slot}}"}}
+        file = {"services": {"web": web | {"deploy": deploy}}, "volumes": volumes}
+        cluster.write({"compose.yaml": json.dumps(file)})
+
+    async with simulated_cluster(workers=2) as cluster:
+        write(2)
+        await cluster.shoal("stack deploy s")
+        next(one for one in cluster.running("s_web") if one.env["ID"] == "1").machine.power_off()
+        await asyncio.sleep(after_s)
+        write(1)
+        result = await cluster.attempt("stack deploy s")
+        assert result.exit_code == 1
+        assert "is down and has its volume data1" in result.stderr
+
+
 @pytest.mark.parametrize(("options", "left"), [("--loss-grace 1h", "2"), ("--label a=b", "1")])
-async def test_a_scaling_ends_if_a_replica_was_lost_while_it_started(options, left):
+async def test_the_scale_command_ends_if_a_replica_was_lost_while_it_started(options, left):
     async with simulated_cluster(workers=2) as cluster:
         cluster.registry.push("web:1", Program(boot_s=15), Healthcheck=CHECK)
         options += " --constraint node.role==worker --env"

@@ -26,6 +26,11 @@ def test_a_slot_that_is_lost_beside_a_surplus_one_is_refilled_if_its_number_matt
     assert slots_after_pass(image, [task("lost"), task("n2")], evicts_first=True) == slots
 
 
+def test_that_holds_after_a_failed_attempt_of_an_update_too():
+    first = [task("lost", age=100), past("n1", "failed", age=20)]
+    assert slots_after_pass(NUMBERED, [first, task("n2")], evicts_first=True) == [1, 2]
+
+
 def test_a_higher_slot_that_has_long_since_taken_the_place_keeps_it():
     assert slots_after_pass(NUMBERED, [past("n1"), task("n2")], evicts_first=False) == [2]
 
