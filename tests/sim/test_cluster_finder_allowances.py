@@ -1,5 +1,6 @@
 """Right beside each case that a judge of the cluster finder allows, it notices a planted bug."""
 
+import dataclasses
 import datetime as dt
 
 import pytest
@@ -26,7 +27,14 @@ from manager.scheduler.nodeset import NodeSet
 from manager.verdicts import fronts, progress
 from tests.support.fakes.fake_agents import image_of
 from tests.support.finders.cluster_finder import kept
-from tests.support.finders.cluster_finder.judges import data, judge, last_replica, outages, truth
+from tests.support.finders.cluster_finder.judges import (
+    data,
+    judge,
+    last_replica,
+    outages,
+    scope,
+    truth,
+)
 from tests.support.finders.cluster_finder.judges.progress import MISSING, UNFINISHED
 from tests.support.finders.cluster_finder.judges.progress import findings as progress_findings
 from tests.support.finders.cluster_finder.judges.way_back import SERVICE_RETURNS
@@ -544,3 +552,11 @@ def test_a_later_command_does_not_excuse_one_whose_own_release_has_not_run(monke
     assert later.began_s < first.ended_s <= later.ended_s
     blamed = (one for one in truth.findings(history) if str(first) in one.text)
     assert [finding.kind for finding in blamed] == [truth.EXIT_CODE]
+
+
+@pytest.mark.parametrize("change", [{"message": "update in progress"}, {"order": "stop-first"}])
+def test_only_a_lack_of_room_excuses_a_release_that_was_taken_back(change):
+    history = record(parse(kept_text("release-without-room-beside-another-pipeline")))
+    assert list(scope.findings(history)) == []
+    history.specs[:] = [dataclasses.replace(spec, **change) for spec in history.specs]
+    assert [finding.kind for finding in scope.findings(history)] == [scope.CANCELLED]

@@ -116,6 +116,8 @@ def _of_cancelled(history: History, command: Command) -> Iterator[Finding]:
         is_over = not end.is_deploying and spec.status not in ("updating", "rollback_started")
         if has_worked(history, service, release, end.at_s) or not is_over:
             continue
+        if rolls_back and _has_lacked_room(history, service, release):
+            continue  # it has failed by itself
         is_left_broken = spec.release == release and not is_sound(spec)
         if is_good and is_accepted and is_sound(spec):
             text = f"after {later[0]}, {release} of {command} does not start"
@@ -123,6 +125,12 @@ def _of_cancelled(history: History, command: Command) -> Iterator[Finding]:
         elif rolls_back and is_left_broken and _has_way_back(history, command, service):
             text = f"after {later[0]}, {release} of {command} is not rolled back"
             yield Finding(kind, end.at_s, text)
+
+
+def _has_lacked_room(history: History, service: str, release: str) -> bool:
+    """Whether `release` had to start first, and found no node to the last."""
+    specs = [spec for spec in history.specs_of(service) if spec.release == release]
+    return any(spec.may_lack_room and "no suitable node" in spec.message for spec in specs[-1:])
 
 
 def _has_way_back(history: History, command: Command, service: str) -> bool:
