@@ -49,8 +49,8 @@ def console(client: Client, port: int, open_it: bool) -> None:
     _check_role(client)
     if not (PAGE / "index.html").is_file():
         raise CliError(
-            "the console's page is not part of this installation: install npm, and then Shoal "
-            "again; in a checkout, run `make console`"
+            "the console's page is not part of this installation: install Node.js 26, and then "
+            "Shoal again; in a checkout, run `make console`"
         )
     with contextlib.suppress(KeyboardInterrupt):
         asyncio.run(_serve(client, port, open_it))

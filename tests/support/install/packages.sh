@@ -18,7 +18,7 @@
 #   mariadb-*-core, sqlite3    more databases to back up
 #   pebble                     a certificate authority for tests, with a DNS server
 #   prometheus                 reads and checks the metrics
-#   npm, chromium*             build and open the web console
+#   chromium*                  opens the web console
 #   systemd                    runs the package's unit; also systemd-networkd
 #   e2fsprogs                  makes a small disk that tests can fill
 #   binutils                   an assembler, to check machine code in Shoal
@@ -96,7 +96,6 @@ if [ "${1:-}" != base ] && [ "${1:-}" != test ]; then
     need dbus-daemon dbus-daemon
     need systemctl systemd
     need mkfs.ext4 e2fsprogs
-    need npm npm
     compgen -G '/usr/lib/*/faketime/libfaketimeMT.so.1' >/dev/null || missing+=(libfaketime)
 fi
 if [ "${1:-}" = databases ]; then

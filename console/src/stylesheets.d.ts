@@ -1,0 +1,2 @@
+// esbuild bundles the stylesheets that modules import.
+declare module "*.css";
