@@ -1,9 +1,10 @@
 # Shoal. `make` lists what you can do.
 SHELL := /bin/bash
-# The first Python that is new enough and has the system calls that Shoal needs. Conda's Python lacks them.
-# The distribution's comes first: the package runs with it, and it is faster than one that pyenv has compiled.
-PYTHON ?= $(shell for p in /usr/bin/python3 python3.13 python3.12 python3.11 python3; do \
-	command -v $$p >/dev/null && $$p -c 'import os, sys, venv, ensurepip; os.memfd_create, os.P_PIDFD; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && { command -v $$p; break; }; done)
+# The Python of .python-version, or else another that is new enough. Its real path also works for other users.
+PYTHON ?= $(shell for p in python$$(cat .python-version) python3 /usr/bin/python3; do \
+	$$p -c 'import os, sys, venv, ensurepip; assert sys.version_info >= (3, 11); print(os.path.realpath(sys.executable))' 2>/dev/null && break; done)
+# On servers, the Debian package runs with the distribution's.
+DEBIAN_PYTHON := /usr/bin/python3
 VENV := .venv
 BIN := $(VENV)/bin
 MAKEFLAGS += --no-print-directory
@@ -24,10 +25,10 @@ help:
 
 NEED_PYTHON = test -n "$(PYTHON)" || { echo "Shoal needs Python 3.11 or newer with venv: apt-get install python3 python3-venv"; exit 1; }
 
-$(VENV)/.ready: pyproject.toml package/constraints-dev.txt
+$(VENV)/.ready: .python-version pyproject.toml package/constraints-dev.txt
 	@$(NEED_PYTHON)
 	@echo "Making a virtual environment in $(VENV) with $$($(PYTHON) --version)"
-	@$(PYTHON) -m venv $(VENV)
+	@$(PYTHON) -m venv $(if $(filter .python-version,$?),--clear) $(VENV)
 	@echo "Installing Shoal and what its tests need there; this takes a minute or two"
 	@$(BIN)/pip install -qq --disable-pip-version-check --no-compile --constraint package/constraints-dev.txt --editable '.[dev]'
 	@$(BIN)/python -m compileall -qq -j0 $(VENV)/lib || true # on all cores; like pip, ignore files for other Pythons
@@ -142,7 +143,16 @@ quick-tests: setup
 # The upgrade runs after the labs, because each daemon has to be back within the time that docs/upgrading.md names.
 real-time-tests: setup test-programs conda-programs
 	@$(MAKE) --keep-going slow-tests root-tests
-	$(PYTEST) $(UPGRADE_TESTS)
+	@$(MAKE) debian-python-tests
+
+$(VENV)/debian/.ready: $(VENV)/.ready
+	@./tests/support/install/versions.sh debian $(DEBIAN_PYTHON)
+	@touch $@
+
+.PHONY: debian-python-tests
+debian-python-tests: $(VENV)/debian/.ready ## test the shared code and an upgrade with Debian's Python, which servers have (root)
+	$(VENV)/debian/bin/pytest -q -rsfE -n auto --dist worksteal -m 'not ($(SLOW_UNIT_TESTS) or release_check)' tests/unit/common
+	$(VENV)/debian/bin/pytest -q -rsfE $(UPGRADE_TESTS)
 
 root-tests:
 	@$(MAKE) --jobs=1 --keep-going --output-sync=none ARGS="$(LAB_CASES_OF_CI)" kernel-tests lab-tests
@@ -207,8 +217,7 @@ coverage: setup ## show which lines and branches the tests reach, also in daemon
 	@$(BIN)/coverage report
 	@$(BIN)/coverage html --directory $(VENV)/coverage/html
 
-# Tests of the code that uses private names of aiohttp, grpclib, tarfile and others. They need none of the system
-# calls that conda's Python lacks.
+# Tests of the code that uses private names of aiohttp, grpclib, tarfile and others.
 LIBRARY_TESTS := tests/unit/oracles tests/unit/node/buildkit tests/unit/common/csi tests/unit/cli/commands/images/test_build_session.py \
 	$(addprefix tests/unit/node/listeners/,test_connection.py test_api_tls.py test_tls_accept.py) \
 	tests/unit/node/api/server/test_hijacked_connections.py \
@@ -217,8 +226,8 @@ LIBRARY_TESTS := tests/unit/oracles tests/unit/node/buildkit tests/unit/common/c
 OLDEST_TESTS := $(OTHER_TESTS) tests/integration/test_main_job.py tests/integration/images/test_builds.py
 
 .PHONY: versions-test
-versions-test: setup ## test the lowest versions that pyproject.toml allows, and the newest Python (root; needs micromamba)
-	./tests/support/install/versions.sh oldest $(PYTHON)
+versions-test: setup ## test the lowest and the newest versions that pyproject.toml allows (root)
+	./tests/support/install/versions.sh oldest $(DEBIAN_PYTHON)
 	$(VENV)/oldest/bin/pytest -q $(OLDEST_TESTS)
 	./tests/support/install/versions.sh newest $(PYTHON)
 	$(VENV)/newest/bin/pytest -q $(LIBRARY_TESTS)
@@ -400,7 +409,7 @@ bench-regression: packages setup ## fail if the core needs over 1.15 times the C
 ##@ Package, console and manual
 
 .PHONY: console
-console: ## build the page of the web console (needs npm)
+console: ## build the page of the web console (needs Node.js 26)
 	@./console/build.sh
 
 # Packaging needs no test tools, but the product's libraries: the man pages come from the commands.

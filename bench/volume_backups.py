@@ -236,6 +236,7 @@ def memory(work: Path, options: argparse.Namespace) -> None:
     (old := work / "before").mkdir()
     archive = subprocess.check_output(["git", "archive", options.before], cwd=release.PRESENT)
     subprocess.run(["tar", "-x", "-C", old], input=archive, check=True)
+    release.add_linux_calls(old)
     found: dict[Path, list[float]] = {release.PRESENT: [], old: []}
     for code in found:  # a daemon that has to compile its modules needs more memory
         packages = ("common", "manager", "node", "worker", "console")

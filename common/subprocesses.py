@@ -6,16 +6,17 @@ stdout is a pipe here.
 """
 
 import contextlib
-import os
 import subprocess
 from collections.abc import Iterator, Sequence
 from typing import IO
+
+from common.host import linux_calls
 
 
 @contextlib.contextmanager
 def open_memfd(data: bytes = b"") -> Iterator[IO[bytes]]:
     """Yield a file in memory that contains `data`, for a program's stdin or stderr."""
-    with open(os.memfd_create("stdio"), "w+b") as file:
+    with open(linux_calls.memfd_create("stdio"), "w+b") as file:
         file.write(data)
         file.seek(0)
         yield file

@@ -1,15 +1,14 @@
 """Identifies processes by their id and start time, because the kernel reuses ids."""
 
 import contextlib
-import errno
 import os
 import select
-import signal
 from pathlib import Path
 
 import msgspec
 
 from common.disk import atomic_files
+from common.host import linux_calls
 
 
 class Process(msgspec.Struct, frozen=True):
@@ -26,17 +25,17 @@ class Process(msgspec.Struct, frozen=True):
     def signal(self, number: int) -> None:
         """Send a signal. Does nothing if the process has ended."""
         with contextlib.suppress(ProcessLookupError):
-            descriptor = _open_pidfd(self.pid)
+            descriptor = linux_calls.pidfd_open(self.pid)
             try:
                 if self.alive:
-                    signal.pidfd_send_signal(descriptor, number)
+                    linux_calls.pidfd_send_signal(descriptor, number)
             finally:
                 os.close(descriptor)
 
     def wait(self, deadline_s: float) -> bool:
         """Wait for the end of the process. Return False if it still runs after `deadline_s`."""
         try:
-            descriptor = _open_pidfd(self.pid)
+            descriptor = linux_calls.pidfd_open(self.pid)
         except ProcessLookupError:
             return True
         try:
@@ -115,16 +114,6 @@ def find_inside(init: Process, pid: int) -> Process | None:
 def pids() -> list[int]:
     """Return the ids of all processes in /proc."""
     return [int(name) for name in os.listdir("/proc") if name.isdecimal()]
-
-
-def _open_pidfd(pid: int) -> int:
-    """Raises ProcessLookupError if the process is gone; see `worker.runtime.syscalls`."""
-    try:
-        return os.pidfd_open(pid)
-    except OSError as error:
-        if error.errno in (errno.EINVAL, errno.ENOENT):
-            raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH)) from error
-        raise
 
 
 def _inner_pid(pid: int) -> int:

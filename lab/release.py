@@ -7,6 +7,7 @@ import tarfile
 from pathlib import Path
 
 from common import release_commits
+from common.host import linux_calls
 from lab.machine import Machine
 from lab.namespaces import LabError
 
@@ -14,6 +15,12 @@ PRESENT = Path(__file__).resolve().parents[1]  # the directory with the current 
 COMMITS = release_commits.COMMITS
 LAST = list(COMMITS)[-1]  # the only release whose managers have to work with the current code
 _PACKAGES = ("common", "manager", "node", "worker")  # the Python packages that a daemon needs
+_ADD_CALLS = """
+import signal
+signal.pidfd_send_signal = pidfd_send_signal
+for name in ("MFD_CLOEXEC", "P_PIDFD", "copy_file_range", "memfd_create", "pidfd_open"):
+    setattr(os, name, globals()[name])
+"""
 
 
 def extract(version: str, directory: Path) -> Path:
@@ -36,7 +43,22 @@ def extract(version: str, directory: Path) -> Path:
         # Debian 12's Python 3.11.2 has no filters, and newer ones warn without one.
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(directory)
+    add_linux_calls(directory)
     return directory
+
+
+def add_linux_calls(code: Path) -> None:
+    """Let the older `code` run with this Python, even if that lacks system calls.
+
+    Up to 0.8.0, releases take them from `os` and `signal`.
+    """
+    if hasattr(os, "pidfd_open"):
+        return
+    calls = Path(linux_calls.__file__).read_text()
+    (code / "common/added_calls.py").write_text(calls + _ADD_CALLS)
+    for package in ("common", "worker"):
+        with (code / package / "__init__.py").open("a") as file:
+            file.write("import common.added_calls\n")
 
 
 def install(machine: Machine, code: Path) -> Path:

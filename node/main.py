@@ -20,7 +20,7 @@ from common import log
 from common.asyncio_tasks import read_in_thread
 from common.clock import Clock, SystemClock
 from common.config import DaemonConfig, load_config
-from common.errors import Forbidden, Invalid, ShoalError
+from common.errors import Forbidden, ShoalError
 from common.host.memory_tuning import (
     configure_malloc,
     drop_docstrings,
@@ -28,7 +28,6 @@ from common.host.memory_tuning import (
     import_aiohttp_without_authorities,
     trim_heap,
 )
-from common.host.python_calls import missing_calls
 from common.ids import IdGenerator
 from common.version import VERSION
 from common.wire.http_proxies import effective_proxies
@@ -65,11 +64,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
         log.setup(settings.log_level)
         if os.geteuid() != 0:
             raise Forbidden("shoald must run as root: it makes namespaces, mounts and networks")
-        if missing_calls():
-            raise Invalid(
-                f"{sys.executable} was built for old kernels and lacks system calls, as conda's "
-                "Python does: install shoald with the distribution's, /usr/bin/python3"
-            )
         configure_malloc()
         import_aiohttp_without_authorities()
         before = raise_nofile_limit()

@@ -21,6 +21,7 @@ import msgspec
 
 from common.crypto.der import CERTIFICATE, from_pem
 from common.errors import Forbidden, Invalid
+from common.host import linux_calls
 
 NO_CHECK_TIME = ssl.VerifyFlags(0x200000)  # X509_V_FLAG_NO_CHECK_TIME
 _EXPIRED = 10  # X509_V_ERR_CERT_HAS_EXPIRED
@@ -128,7 +129,7 @@ def shared_internet_context() -> ssl.SSLContext:
 def load_credentials(context: ssl.SSLContext, credentials: Credentials) -> None:
     """Make `context` use `credentials` for new connections. Open connections do not change."""
     # The ssl module reads keys only from files. This file is in memory, not on the disk.
-    descriptor = os.memfd_create("credentials", os.MFD_CLOEXEC)
+    descriptor = linux_calls.memfd_create("credentials", linux_calls.MFD_CLOEXEC)
     try:
         with os.fdopen(os.dup(descriptor), "wb") as file:
             file.write(credentials.certificate + b"\n" + credentials.key)

@@ -13,7 +13,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from common import trial_cluster
-from common.host.python_calls import missing_calls
 
 _INSTALL = {"apt": "apt install", "dnf": "dnf install", "pacman": "pacman -S"}
 # Program -> its package for each of these package managers
@@ -49,7 +48,7 @@ def complaint(directory: Path, *, is_demo: bool) -> str:
         for program in _PACKAGES
         if program not in unused and not shutil.which(program, path=search_path())
     ]
-    missing = [*_missing_python()]
+    missing = []
     if programs:
         missing.append(describe_programs(programs, next(filter(shutil.which, _INSTALL), "")))
     ids, namespaces = [*_missing_ids()], [*_missing_namespaces()]
@@ -128,14 +127,6 @@ def parent_cgroup() -> Path | None:
             if line.startswith("0::/"):
                 return top / line.removeprefix("0::/")
     return None
-
-
-def _missing_python() -> Iterator[str]:
-    if calls := missing_calls():
-        yield (
-            f"a Python with {', '.join(calls)}, which {sys.executable} lacks, as conda's does. "
-            "Uninstall Shoal, and run in its clone: pipx install --python /usr/bin/python3 ."
-        )
 
 
 def _try_namespaces(directory: Path, *, has_rootlesskit: bool) -> list[str]:

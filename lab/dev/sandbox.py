@@ -128,11 +128,9 @@ class Sandbox:
             return
         members = process.tree(record.process) if record.process.alive else set()
         for member in members:
-            # This has to work with a Python that lacks pidfds. A process whose security profile
-            # refuses the signal ends with its namespace.
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                if member.alive:
-                    os.kill(member.pid, signal.SIGKILL)
+            # A process whose security profile refuses the signal ends with its namespace.
+            with contextlib.suppress(PermissionError):
+                member.signal(signal.SIGKILL)
         wait_until(
             lambda: not any(member.alive for member in members),
             "the processes of the trial cluster end",

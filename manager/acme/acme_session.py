@@ -3,7 +3,6 @@
 import contextlib
 import datetime as dt
 import email.utils
-import os
 import re
 import ssl
 import time
@@ -22,6 +21,7 @@ from josepy.jwk import JWKEC
 
 from common.crypto import server_certificate
 from common.errors import Invalid
+from common.host import linux_calls
 from common.model.certificates import TOKEN_PATTERN, AcmeAccount, AcmeOrder
 from common.redaction import redact_credentials
 from common.version import VERSION
@@ -84,7 +84,7 @@ class AcmeSession:
         self, step: Callable[Concatenate["AcmeSession", P], R], *args: P.args, **named: P.kwargs
     ) -> R | Failure:
         """Connect and take `step`. Whatever the authority does wrong is returned as a Failure."""
-        with self._net.session, open(os.memfd_create("roots"), "w") as roots:
+        with self._net.session, open(linux_calls.memfd_create("roots"), "w") as roots:
             # requests takes only a path, and by default ignores the machine's root certificates.
             roots.write(self._account.directory_ca)
             roots.flush()

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from common.disk.streamed_files import data_ranges
+from common.host import linux_calls
 
 _COPIED = 8 << 20  # bytes that the kernel copies at once
 _COMPARED = 128 << 10  # bytes that are compared at once; both blocks fit into a CPU's cache
@@ -106,7 +107,7 @@ def _copy(source: int, target: int, begin: int, end: int, step: Step) -> None:
         count = min(end - begin, _COPIED)
         step(count)
         try:
-            count = os.copy_file_range(source, target, count, begin, begin)
+            count = linux_calls.copy_file_range(source, target, count, begin, begin)
         except OSError as error:
             if error.errno not in _CANNOT_COPY:
                 raise

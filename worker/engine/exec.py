@@ -11,6 +11,7 @@ import msgspec
 from common.asyncio_tasks import read_in_thread
 from common.errors import Conflict, Invalid, NotFound
 from common.fd_ready import wait_fd_ready
+from common.host import linux_calls
 from common.ids import IdGenerator
 from common.model.base import Model
 from worker.engine.config import container_settings, oci_spec
@@ -19,7 +20,7 @@ from worker.engine.freezer import Freezer
 from worker.engine.model.container import Container
 from worker.engine.oci_bundle import BundleBuilder
 from worker.engine.stdio import ExecStdio
-from worker.runtime import state_file, syscalls
+from worker.runtime import state_file
 from worker.runtime.shim_client import ShimClient, ShimError
 
 _KEPT = 200  # number of ended processes that can still be inspected
@@ -264,7 +265,7 @@ class ExecManager:
         """Record the end of a process whose parent, the shim, has died."""
         status = record = None
         with contextlib.suppress(ProcessLookupError):
-            pidfd = syscalls.pidfd_open(entry.pid)
+            pidfd = linux_calls.pidfd_open(entry.pid)
             try:
                 with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # already reaped
                     started = state_file.process_start_ticks(entry.pid)

@@ -14,6 +14,8 @@ import os
 import signal
 import struct
 
+from common.host import linux_calls
+
 CLONE_FS = 0x00000200
 CLONE_NEWNS = 0x00020000
 CLONE_NEWCGROUP = 0x02000000
@@ -71,7 +73,7 @@ PR_CAP_AMBIENT_CLEAR_ALL = 4
 
 # From 424 on, system calls have the same number on x86-64 and Arm.
 _OPEN_TREE, _MOVE_MOUNT, _FSOPEN, _FSCONFIG, _FSMOUNT = 428, 429, 430, 431, 432
-_PIDFD_OPEN, _CLONE3, _CLOSE_RANGE, _OPENAT2, _MOUNT_SETATTR = 434, 435, 436, 437, 442
+_CLONE3, _CLOSE_RANGE, _OPENAT2, _MOUNT_SETATTR = 435, 436, 437, 442
 _RENAMEAT2 = {"x86_64": 316, "aarch64": 276}.get(os.uname().machine, -1)
 _RENAME_EXCHANGE = 2
 _PIVOT_ROOT = {"x86_64": 155, "aarch64": 41}.get(os.uname().machine, -1)
@@ -158,20 +160,6 @@ def unshare(kinds: int) -> None:
     _check("unshare", _libc.unshare(kinds))
 
 
-def pidfd_open(pid: int) -> int:
-    """Return a descriptor for a process. Raises ProcessLookupError if it is gone.
-
-    The id of a process that has ended stays in use while its session or group has members, and a
-    thread may get it later. Depending on its version, the kernel then gives EINVAL or ENOENT.
-    """
-    try:
-        return _call("pidfd_open", _PIDFD_OPEN, pid, 0)
-    except OSError as error:
-        if error.errno in (errno.EINVAL, errno.ENOENT):
-            raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH)) from error
-        raise
-
-
 def reap(pidfd: int) -> int:
     """Reap a child that has ended, and return its exit code.
 
@@ -179,7 +167,7 @@ def reap(pidfd: int) -> int:
     shim process has already reaped it as an orphan.
     """
     try:
-        found = os.waitid(os.P_PIDFD, pidfd, os.WEXITED)
+        found = os.waitid(linux_calls.P_PIDFD, pidfd, os.WEXITED)
     except ChildProcessError:
         return 255
     assert found is not None

@@ -11,10 +11,10 @@ import pytest
 
 from common.errors import Conflict
 from common.fd_ready import wait_fd_ready
+from common.host import linux_calls
 from common.model.container import ContainerCreate, HostConfig
 from tests.support.fakes.fake_node import EngineNode, abandon
 from tests.support.inside import is_expected_exit_code
-from worker.runtime import syscalls as sc
 
 pytestmark = pytest.mark.root
 SCRIPT = "trap 'exit 5' TERM; echo 42 >/answer; echo begun; while :; do sleep 0.01; done"
@@ -47,8 +47,8 @@ async def content(engine, ref, path):
 
 
 async def end_shim(pid):
-    pidfd = sc.pidfd_open(pid)
-    signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+    pidfd = linux_calls.pidfd_open(pid)
+    linux_calls.pidfd_send_signal(pidfd, signal.SIGKILL)
     await wait_fd_ready(pidfd)
     os.close(pidfd)
 

@@ -10,12 +10,12 @@ import pytest
 
 from common.errors import Conflict, Invalid, ShoalError
 from common.fd_ready import wait_fd_ready
+from common.host import linux_calls
 from common.model.container import ContainerCreate, DeviceMapping, HostConfig
 from tests.integration.engine.runtime_checks import check_shared_shm
 from tests.support.fakes.fake_node import EngineNode, engine_node
 from tests.support.inside import begin, inside
 from worker.runtime import cgroups
-from worker.runtime import syscalls as sc
 
 pytestmark = [pytest.mark.root, pytest.mark.usefixtures("loop_disks")]
 ALL = ("pid", "ipc", "net", "uts", "cgroup", "mnt")
@@ -117,7 +117,7 @@ async def test_processes_in_the_hosts_pid_namespace_end_with_their_container(
     script = "for i in 1 2 3; do sleep 1000 & done; echo $!"
     pid = int(await inside(node, script, HostConfig(pid_mode="host")))
     try:
-        fd = sc.pidfd_open(pid)
+        fd = linux_calls.pidfd_open(pid)
     except ProcessLookupError:
         return
     async with asyncio.timeout(10):

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from common.errors import Unavailable
 from common.fd_ready import wait_fd_ready
+from common.host import linux_calls
 from common.model.container import ContainerCreate, HostConfig, RestartPolicy
 from common.model.task import HealthConfig
 from tests.support.fakes.fake_node import EngineNode, abandon, engine_node
@@ -23,7 +24,6 @@ from worker.engine.exec import ExecConfig
 from worker.engine.lifecycle import Lifecycle
 from worker.engine.logs.container_logs import LogQuery
 from worker.runtime import cgroups, ipc, shim_client, shim_version
-from worker.runtime import syscalls as sc
 
 pytestmark = pytest.mark.root
 MS = 1_000_000
@@ -58,12 +58,12 @@ async def printed(engine: Engine, ref: str) -> list[bytes]:
 async def wait_ended(pid: int, kill: bool = False) -> None:
     """Wait until a process has ended that is not a child of this one."""
     try:
-        pidfd = sc.pidfd_open(pid)
+        pidfd = linux_calls.pidfd_open(pid)
     except ProcessLookupError:
         return
     try:
         if kill:
-            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+            linux_calls.pidfd_send_signal(pidfd, signal.SIGKILL)
         async with asyncio.timeout(10):
             await wait_fd_ready(pidfd)
     finally:

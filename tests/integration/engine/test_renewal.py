@@ -147,7 +147,8 @@ async def test_a_container_that_ends_during_an_upgrade_has_its_exit_code(
 ) -> None:
     script = "until [ -e /told/end ]; do sleep 0.01; done; echo last; exit 7"
     ref = await begin(node, script, HostConfig(binds=(f"{tmp_path}:/told",)))
-    wait = f"open({str(tmp_path / 'end')!r}, 'w'); p = os.pidfd_open({node.engine.find(ref).pid}); "
+    pidfd_open = f"__import__('ctypes').CDLL(None).syscall(434, {node.engine.find(ref).pid}, 0)"
+    wait = f"open({str(tmp_path / 'end')!r}, 'w'); p = {pidfd_open}; "
     new_code(tmp_path, monkeypatch, wait + "select.select([p], [], [])")
     await upgrade(node)
     async with asyncio.timeout(10):

@@ -14,6 +14,7 @@ import pytest
 
 from common.errors import Invalid, NotSupported, ShoalError
 from common.fd_ready import wait_fd_ready
+from common.host import linux_calls
 from common.model.container import ContainerCreate, DeviceMapping, HostConfig
 from common.model.task import Ulimit
 from tests.integration.engine.runtime_checks import (
@@ -27,7 +28,6 @@ from tests.support.fakes.fake_node import EngineNode, abandon, engine_node
 from tests.support.inside import begin, inside, is_expected_exit_code, status
 from worker.engine.config.oci_runtimes import OciRuntimes
 from worker.engine.config.oci_spec import MASKED
-from worker.runtime import syscalls as sc
 
 pytestmark = pytest.mark.root
 
@@ -219,8 +219,8 @@ async def test_a_container_can_be_removed_if_the_shim_died_at_its_start(
         ref = await engine.create(body)
         starting = asyncio.get_running_loop().create_task(engine.start(ref))
         await asyncio.sleep(delay)
-        shim = sc.pidfd_open(engine.shim_pid)
-        signal.pidfd_send_signal(shim, signal.SIGKILL)
+        shim = linux_calls.pidfd_open(engine.shim_pid)
+        linux_calls.pidfd_send_signal(shim, signal.SIGKILL)
         await wait_fd_ready(shim)
         os.close(shim)
         await asyncio.gather(starting, return_exceptions=True)

@@ -11,6 +11,7 @@ import pytest
 
 from common.errors import Conflict, Invalid, ShoalError
 from common.fd_ready import wait_fd_ready
+from common.host import linux_calls
 from common.model.container import ContainerCreate, HostConfig
 from common.model.image import ImageConfig
 from common.model.mounts import DriverConfig, ImageOptions, Mount, VolumeOptions
@@ -102,9 +103,9 @@ async def test_a_volume_stays_mounted_until_its_last_container_ends(node: Engine
     assert "size=1024k" in await inside(node, "grep ' /v ' /proc/mounts", mounts("mem"))
     await node.engine.remove(first, force=True)
     third = await begin(node, "exec sleep 100", mounts("mem"))
-    pidfd = os.pidfd_open(node.engine.find(third).pid)
+    pidfd = linux_calls.pidfd_open(node.engine.find(third).pid)
     await abandon(node.engine)  # the third container ends while no daemon runs
-    signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+    linux_calls.pidfd_send_signal(pidfd, signal.SIGKILL)
     await wait_fd_ready(pidfd)
     os.close(pidfd)
     await node.restart(orderly=False)

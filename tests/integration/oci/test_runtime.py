@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from common.host import linux_calls
 from tests.integration.oci.oci_tool import PARENT, SILENT, Tool, tool, wait_for_exit
 from tests.support.inside import path_through_descriptors
 from worker.runtime import cgroups
@@ -61,7 +62,7 @@ def test_a_container_can_be_created_started_paused_and_deleted(tool: Tool) -> No
     assert (shown["ociVersion"], shown["bundle"]) == ("1.1.0", str(directory))
     assert output.read_text() == ""
     assert "exists already" in tool("create", "-b", directory, "two").stderr
-    pidfd = os.pidfd_open(shown["pid"])
+    pidfd = linux_calls.pidfd_open(shown["pid"])
     assert tool("start", "two").returncode == 0
     assert "is running, not created" in tool("start", "two").stderr
     assert tool.state("two")["status"] == "running"
@@ -444,7 +445,7 @@ def test_an_exec_has_the_containers_limits_unless_it_names_others(tool: Tool) ->
 @pytest.mark.parametrize("flags", [(), ("--all",)])
 def test_a_paused_container_can_be_killed(tool: Tool, flags: tuple[str, ...]) -> None:
     assert tool("run", "-d", "-b", tool.bundle("one", "sleep 100"), "one", **SILENT).returncode == 0
-    pidfd = os.pidfd_open(tool.state("one")["pid"])
+    pidfd = linux_calls.pidfd_open(tool.state("one")["pid"])
     assert tool("pause", "one").returncode == 0
     assert tool("kill", *flags, "one", "KILL").returncode == 0
     assert tool.state("one")["status"] != "paused"

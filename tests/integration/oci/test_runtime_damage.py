@@ -1,10 +1,10 @@
 """Checks that `shoal-runtime` finds a container whose state.json is damaged."""
 
 import json
-import os
 
 import pytest
 
+from common.host import linux_calls
 from tests.integration.oci.oci_tool import SILENT, tool, wait_for_exit
 
 __all__ = ["tool"]
@@ -21,7 +21,7 @@ def test_a_container_with_a_damaged_state_file_can_be_stopped(tool, damaged):
     (tool.root / "one/state.json").write_text(damaged)
     assert (tool.state("one")["status"], tool.state("one")["pid"]) == ("running", pid)
     assert [row["id"] for row in json.loads(tool("list", "-f", "json").stdout)] == ["one"]
-    pidfd = os.pidfd_open(pid)
+    pidfd = linux_calls.pidfd_open(pid)
     assert tool("kill", "one", "KILL").returncode == 0
     wait_for_exit(pidfd)
     assert tool.state("one")["status"] == "stopped"

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from common.host import linux_calls
 from worker.runtime import cgroups, mount_options, oci_plan, secure_join
 from worker.runtime import syscalls as sc
 from worker.runtime.cgroups import base, v1
@@ -239,7 +240,7 @@ def test_exec_works_in_a_container_that_manages_its_own_cgroups(
     with pytest.raises(OSError, match="busy"):
         spawn(hierarchy, path)
     process = oci_plan.plan_process({"args": ["/bin/cat", "/proc/self/cgroup"]}, {})
-    null, pidfd = os.open("/dev/null", os.O_RDWR), os.pidfd_open(container)
+    null, pidfd = os.open("/dev/null", os.O_RDWR), linux_calls.pidfd_open(container)
     output, written = os.pipe2(os.O_CLOEXEC)
     report, reported = os.pipe2(os.O_CLOEXEC)
     stdio = container_init.Stdio(null, written, null)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 
+from lab import release
 from tests.support.behaviour_diff.play_server import Reply
 from tests.support.paths import ROOT
 from tests.support.scenarios.text_format import Scenario
@@ -34,6 +35,7 @@ def extract(commit: str, directory: Path, repository: Path = ROOT) -> None:
         reason = archive.stderr.decode(errors="replace").strip()
         raise CannotCompare(f"git has no commit {commit!r}: {reason}")
     subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, check=True)
+    release.add_linux_calls(directory)
     borrowed = ["tests/support"]
     if (directory / "tests/support/cluster").is_dir():
         borrowed = ["tests/support/scenarios", "tests/support/behaviour_diff"]

@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 
 import pytest
 
+from common.host import linux_calls
 from worker.network import ipv6_forwarding, netns
 from worker.network.bridge import node_bridge
 from worker.network.controller import controller, dataplane
@@ -156,7 +157,7 @@ class FakeKernel:
 
     def describe(self, namespace: Namespace) -> int:
         """Return a real descriptor for a namespace, because Shoal's code closes it."""
-        descriptor = os.memfd_create(_NAMESPACE)
+        descriptor = linux_calls.memfd_create(_NAMESPACE)
         self._by_descriptor[descriptor] = namespace
         return descriptor
 

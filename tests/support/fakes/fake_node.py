@@ -15,6 +15,7 @@ from common.clock import SystemClock
 from common.config import DaemonConfig
 from common.errors import NotFound
 from common.fd_ready import wait_fd_ready
+from common.host import linux_calls
 from common.model.image import ImageConfig
 from worker.engine.engine import Engine
 from worker.network.model import Attachment, Sandbox, SandboxSpec
@@ -220,7 +221,7 @@ class EngineNode:
         """Remove all containers of the node. The shim then ends by itself."""
         for container in self.engine.list(all=True):
             await self.engine.remove(container.id, force=True, volumes=True)
-        shim = sc.pidfd_open(self.engine.shim_pid)
+        shim = linux_calls.pidfd_open(self.engine.shim_pid)
         await self.engine.close()
         self.networks.close()
         try:

@@ -1,17 +1,16 @@
 #!/usr/bin/env bash
-# Makes the virtual environment .venv/oldest or .venv/newest anew: `versions.sh oldest PYTHON`.
-#   oldest   the lowest version of each dependency that pyproject.toml allows, with PYTHON
-#   newest   the newest dependencies, with the newest Python of conda-forge
+# Makes the virtual environment .venv/NAME anew: `versions.sh NAME PYTHON`.
+#   oldest   the lowest version of each dependency that pyproject.toml allows
+#   newest   the newest ones
+#   debian   the pinned ones, as in the Debian package
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 
 venv=.venv/$1 python=$2 pins=()
-rm -rf "$venv" "$venv-python"
-if [ "$1" = newest ]; then
-    command -v micromamba >/dev/null || { echo "The newest Python comes from conda-forge: install micromamba" >&2; exit 1; }
-    micromamba create -y -q -p "$PWD/$venv-python" -c conda-forge python
-    python=$venv-python/bin/python
-else
+rm -rf "$venv"
+if [ "$1" = debian ]; then
+    pins=(--constraint package/constraints-dev.txt)
+elif [ "$1" = oldest ]; then
     mapfile -t pins < <("$python" -c '
 import tomllib
 for line in tomllib.load(open("pyproject.toml", "rb"))["project"]["dependencies"]:

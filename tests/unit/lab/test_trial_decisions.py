@@ -1,7 +1,6 @@
 """The decisions of `shoal dev` that need no namespaces."""
 
 import json
-import os
 import signal
 import subprocess
 from pathlib import Path
@@ -153,12 +152,11 @@ def test_the_user_keeps_the_name_under_which_variables_are_stored(
     assert popen.call_args.kwargs["env"][USER_VARIABLE] == name
 
 
-def test_stop_needs_neither_the_supervisor_nor_pidfds(data: Path, monkeypatch) -> None:
+def test_stop_needs_no_supervisor(data: Path, monkeypatch) -> None:
     sandbox = create(data / "dev", "cluster/lab.json")
     with subprocess.Popen(["sleep", "60"]) as child:
         record = sandboxes._Record(sandboxes._boot_id(), process.of(child.pid), "")
         process.record(sandbox._record_file, record)
-        monkeypatch.delattr(os, "pidfd_open")
         monkeypatch.setattr(trial_control, "ask", Mock(side_effect=CliError("no answer")))
         monkeypatch.setattr("cli.commands.host.dev._run_lab", lambda _: sandbox.kill())
         result = CliRunner().invoke(shoal, "dev stop")
@@ -168,14 +166,11 @@ def test_stop_needs_neither_the_supervisor_nor_pidfds(data: Path, monkeypatch) -
     assert "keeps its data" in result.stdout
 
 
-def test_one_message_has_the_python_the_kernel_and_the_directory(tmp_path, monkeypatch) -> None:
+def test_one_message_has_the_kernel_and_the_directory(tmp_path, monkeypatch) -> None:
     refusals = '{"vxlan": "Unknown device type", "nft_fib_ipv4": "no", "directory": "bad option"}'
     monkeypatch.setattr(subprocess, "run", Mock(return_value=Mock(returncode=0, stdout=refusals)))
     monkeypatch.setattr(requirements, "_missing_namespaces", list)
-    monkeypatch.delattr(os, "memfd_create")
     said = requirements.complaint(tmp_path / ("long" * 22), is_demo=False)
-    assert "a Python with os.memfd_create, which" in said
-    assert "pipx install --python /usr/bin/python3" in said
     assert "sudo modprobe -a vxlan nft_fib_ipv4;" in said
     assert "(bad option): set XDG_DATA_HOME" in said
     assert "a shorter path" in said

@@ -54,16 +54,6 @@ def test_shoald_refuses_to_run_without_root(
     assert not (tmp_path / "s").exists()
 
 
-def test_shoald_refuses_a_python_without_pidfd_support(
-    run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    monkeypatch.setattr(os, "geteuid", lambda: 0)
-    monkeypatch.delattr(os, "P_PIDFD")
-    code, output = run("--state-dir", str(tmp_path / "s"))
-    assert (code, output.count("\n")) == (1, 1)
-    assert "install shoald with the distribution's" in output
-
-
 def test_invalid_configuration_files_are_refused(run: Run, tmp_path: Path) -> None:
     file = tmp_path / "shoald.toml"
     for text, says in (

@@ -11,6 +11,7 @@ import signal
 import struct
 import sys
 
+from common.host import linux_calls
 from worker.runtime import syscalls as sc
 
 _BASE = 0x400000
@@ -148,9 +149,9 @@ def _execute(file: bytes, kept: int, environment: dict[str, str]) -> None:
     Cron jobs use /proc/1 to get the container's variables, and to write to its log.
     """
     try:
-        fd = os.memfd_create("shoal-init", os.MFD_CLOEXEC | _MFD_EXEC)
+        fd = linux_calls.memfd_create("shoal-init", linux_calls.MFD_CLOEXEC | _MFD_EXEC)
     except OSError:  # kernels before 6.3 do not know this flag
-        fd = os.memfd_create("shoal-init", os.MFD_CLOEXEC)
+        fd = linux_calls.memfd_create("shoal-init", linux_calls.MFD_CLOEXEC)
     os.write(fd, file)
     # The kernel executes no file that is open for writing.
     copy = os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC)

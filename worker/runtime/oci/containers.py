@@ -16,9 +16,9 @@ import time
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from common.host import linux_calls
 from worker.runtime import cgroups, first_process, state_file
 from worker.runtime import oci_plan as plan
-from worker.runtime import syscalls as sc
 from worker.runtime.init import container_init, exec, launcher, oci_hooks
 from worker.runtime.oci import activation, statistics
 from worker.runtime.oci import bundle as bundles
@@ -194,7 +194,7 @@ class Containers:
                     _write_whole(console.pid_file, str(pid))
             except BaseException:
                 with contextlib.suppress(ProcessLookupError):
-                    signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                    linux_calls.pidfd_send_signal(pidfd, signal.SIGKILL)
                 os.waitpid(pid, 0)
                 ended = bundles.oci_state(identity, "stopped", 0, bundle, user_annotations(config))
                 # The poststop hooks undo the work of the earlier hooks.
@@ -352,7 +352,7 @@ class Containers:
             kept = self.require_alive(identity)
             with _pidfd(kept.pid) as pidfd:
                 if kept.is_alive:  # the pid still belongs to this container
-                    signal.pidfd_send_signal(pidfd, number)
+                    linux_calls.pidfd_send_signal(pidfd, number)
         if number == signal.SIGKILL:  # with cgroup version 1, a paused process cannot end
             with contextlib.suppress(RuntimeFailure, OSError):  # it may be deleted by now
                 if self._hierarchy.is_frozen(cgroup := self.load_plan(identity).cgroup):
@@ -429,7 +429,7 @@ class Containers:
 
     def _kill(self, kept: RuntimeState) -> None:
         with contextlib.suppress(ProcessGone, ProcessLookupError), _pidfd(kept.pid) as pidfd:
-            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+            linux_calls.pidfd_send_signal(pidfd, signal.SIGKILL)
             if not select.select([pidfd], [], [], _GONE_S)[0]:
                 raise RuntimeFailure(f"container {kept.id} does not end")
 
@@ -517,7 +517,7 @@ def _opened(path: str, flags: int) -> Iterator[int]:
 @contextlib.contextmanager
 def _pidfd(pid: int) -> Iterator[int]:
     try:
-        fd = sc.pidfd_open(pid)
+        fd = linux_calls.pidfd_open(pid)
     except ProcessLookupError:
         raise ProcessGone(f"no such process: {pid}") from None
     try:

@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from common.host import linux_calls
 from worker.runtime import state_file, user_lookup
 from worker.runtime import syscalls as sc
 from worker.runtime.init import container_init, exec, mounts, process_setup
@@ -185,7 +186,7 @@ class ExternalRuntime:
             state_file.save(container.directory, begun)
         except OSError as error:
             starter.failure = exec.StartFailure(128, f"cannot write its record: {error.strerror}")
-            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+            linux_calls.pidfd_send_signal(pidfd, signal.SIGKILL)
 
     def _listen(self, container: Container) -> str:
         """Create a socket for the container's terminal, and return the socket's path.
@@ -324,7 +325,7 @@ class ExternalRuntime:
         """Let the runtime delete its files about the container, and then call `then`."""
         try:
             pid = self._spawn_delete(container.id, runtime)
-            pidfd = sc.pidfd_open(pid)
+            pidfd = linux_calls.pidfd_open(pid)
         except OSError:  # the runtime cannot be executed, perhaps because it was uninstalled
             then()
             return
@@ -434,7 +435,7 @@ def _open(pid_file: str) -> Process:
     """
     with open(pid_file) as file:
         pid = int(file.read(32))
-    return Process(pid, sc.pidfd_open(pid))
+    return Process(pid, linux_calls.pidfd_open(pid))
 
 
 def _text(path: str) -> str:

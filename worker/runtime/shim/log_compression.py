@@ -12,6 +12,7 @@ import os
 import signal
 from typing import NamedTuple, NoReturn
 
+from common.host import linux_calls
 from worker.runtime import logfile
 from worker.runtime import syscalls as sc
 from worker.runtime.reactor import READ, Reactor
@@ -49,7 +50,7 @@ class LogCompressor:
         The file is compressed after the next rotation, or when the log is opened again.
         """
         if self._child >= 0:
-            signal.pidfd_send_signal(self._child, signal.SIGKILL)
+            linux_calls.pidfd_send_signal(self._child, signal.SIGKILL)
 
     def _next(self) -> None:
         while self._waiting and not self.busy:

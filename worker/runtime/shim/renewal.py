@@ -10,6 +10,7 @@ import os
 import signal
 from typing import NamedTuple, NoReturn, Protocol
 
+from common.host import linux_calls
 from worker.runtime import syscalls as sc
 from worker.runtime.reactor import READ, Reactor
 from worker.runtime.shim import handover
@@ -68,7 +69,7 @@ class LiveUpgrade:
         If the test succeeds, the shim process changes to this code at the next moment in which
         `can_upgrade` allows it, or gives up after some seconds without such a moment.
         """
-        told = os.memfd_create("keeper-check")
+        told = linux_calls.memfd_create("keeper-check")
         state = _in_memory(self._shim.export_state())
         command = [*self._program.arguments, CHECK, str(state)]
         output = [(os.POSIX_SPAWN_DUP2, told, fd) for fd in (1, 2)]
@@ -80,13 +81,13 @@ class LiveUpgrade:
             return
         finally:
             os.close(state)
-        self._child = sc.pidfd_open(pid)
+        self._child = linux_calls.pidfd_open(pid)
         self._reactor.watch(self._child, READ, lambda _: self._checked(told))
         self._reactor.call_later(_CHECK_S, self._give_up_check)
 
     def _give_up_check(self) -> None:
         if self._child >= 0:
-            signal.pidfd_send_signal(self._child, signal.SIGKILL)
+            linux_calls.pidfd_send_signal(self._child, signal.SIGKILL)
 
     def _checked(self, told: int) -> None:
         self._reactor.unwatch(self._child)
@@ -139,7 +140,7 @@ def _in_memory(state: handover.ShimState) -> int:
 
     An executed program inherits the descriptor.
     """
-    fd = os.memfd_create("keeper-state", 0)
+    fd = linux_calls.memfd_create("keeper-state", 0)
     with open(fd, "wb", closefd=False) as file:
         file.write(handover.encode(state))
     return fd

@@ -10,6 +10,7 @@ import signal
 import time
 from collections.abc import Callable
 
+from common.host import linux_calls
 from worker.runtime import first_process, logfile, oci_plan, state_file
 from worker.runtime import syscalls as sc
 from worker.runtime.plan import ContainerPlan, LogSettings
@@ -200,7 +201,7 @@ def _adopt_living(
     packer: log_compression.LogCompressor,
 ) -> bool:
     try:
-        pidfd = sc.pidfd_open(kept.pid)
+        pidfd = linux_calls.pidfd_open(kept.pid)
         if state_file.process_start_ticks(kept.pid) != kept.start_time:
             os.close(pidfd)
             return False

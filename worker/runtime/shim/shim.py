@@ -23,6 +23,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from common.host import linux_calls
 from worker.runtime import cgroups, ipc, logfile, oci_plan, state_file
 from worker.runtime.cgroups.devices import allow_tun_device
 from worker.runtime.init import container_init, launcher, trial
@@ -373,7 +374,7 @@ class Shim:
         if process.pidfd < 0:
             return {}  # the container has ended, and its runtime is deleting it
         try:
-            signal.pidfd_send_signal(process.pidfd, request["signal"])
+            linux_calls.pidfd_send_signal(process.pidfd, request["signal"])
         except ProcessLookupError:
             pass
         except PermissionError:

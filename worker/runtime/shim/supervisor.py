@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Collection
 from typing import Any
 
+from common.host import linux_calls
 from worker.runtime import cgroups, state_file
 from worker.runtime.cgroups.slots import MemoryController, OomState, own_slot, parents_of, slot_of
 from worker.runtime.init import exec
@@ -90,7 +91,7 @@ class Supervisor:
             state_file.save(container.directory, container.record)
         except OSError as error:
             process.failure = exec.StartFailure(128, f"cannot write its record: {error.strerror}")
-            signal.pidfd_send_signal(process.pidfd, signal.SIGKILL)
+            linux_calls.pidfd_send_signal(process.pidfd, signal.SIGKILL)
 
     def abort_pending_starts(self) -> None:
         """Let the starts fail that an earlier daemon has asked for."""
@@ -104,7 +105,7 @@ class Supervisor:
                 process.failure = exec.StartFailure(
                     128, "the daemon has restarted during the start"
                 )
-                signal.pidfd_send_signal(process.pidfd, signal.SIGKILL)
+                linux_calls.pidfd_send_signal(process.pidfd, signal.SIGKILL)
 
     def watch_process(self, container: Container, process: Process) -> None:
         if process.report >= 0:

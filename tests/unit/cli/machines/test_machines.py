@@ -60,7 +60,7 @@ class Network:
     ("facts", "words"),
     [
         ({"python": "3.10.12"}, "has Python 3.10.12, but Shoal needs 3.11"),
-        ({"python": "3.15.0-1"}, "has Python 3.15.0-1, but the package works only up to 3.14"),
+        ({"python": "3.16.0-1"}, "has Python 3.16.0-1, but the package works only up to 3.15"),
         ({"libc": "2.35"}, "has glibc 2.35, but Shoal needs 2.36"),
         ({"kernel": "5.4.0-200"}, "has Linux 5.4.0-200"),
         ({"arch": ""}, "lacks apt"),

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from common.host import linux_calls
 from worker.runtime.cgroups import CgroupV2
 from worker.runtime.reactor import Reactor
 from worker.runtime.shim import stdio as relay
@@ -61,7 +62,7 @@ class FakeMachine:
         )
         self.container = Container("c1", str(directory), stdio)
         self.container.cgroup = "shoal/c1"
-        self.container.process = Process(os.getpid(), os.pidfd_open(os.getpid()))
+        self.container.process = Process(os.getpid(), linux_calls.pidfd_open(os.getpid()))
         self.container.record = ProcessRecord(os.getpid(), 0, "", 1)
         self.container.oom = (os.open(self.group / "memory.events", os.O_RDONLY),)
 

@@ -5,10 +5,7 @@ import signal
 import subprocess
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-
-import pytest
 
 from worker.runtime import syscalls as sc
 
@@ -31,10 +28,3 @@ def test_opening_a_file_does_not_block_other_threads(tmp_path: Path) -> None:
         os.killpg(shell.pid, signal.SIGKILL)
     os.close(os.open(pipe, os.O_WRONLY))
     thread.join()
-
-
-def test_an_id_that_only_a_thread_has_is_no_process() -> None:
-    with ThreadPoolExecutor(1) as pool:
-        thread_id = pool.submit(threading.get_native_id).result()
-        with pytest.raises(ProcessLookupError):
-            sc.pidfd_open(thread_id)

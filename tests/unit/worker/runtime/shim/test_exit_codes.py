@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from common.host import linux_calls
 from tests.unit.worker.runtime.fake_machine import FakeMachine
 from worker.runtime import syscalls as sc
 from worker.runtime.shim.container import Process
@@ -37,7 +38,7 @@ def test_the_exit_code_is_known_after_the_runtime_has_ended(tmp_path: Path) -> N
         os._exit(0)
     try:
         pid = int(os.read(pid_reader, 20))
-        process = machine.container.process = Process(pid, os.pidfd_open(pid))
+        process = machine.container.process = Process(pid, linux_calls.pidfd_open(pid))
         select.select([process.pidfd], [], [])
         machine.shim._ended(machine.container)
         assert machine.sent == []

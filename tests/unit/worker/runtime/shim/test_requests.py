@@ -16,6 +16,8 @@ from worker.runtime.shim.server import DaemonConnection
 from worker.runtime.shim.shim import Shim
 from worker.runtime.shim.supervisor import Supervisor
 
+SEND_SIGNAL = "common.host.linux_calls.pidfd_send_signal"
+
 
 @pytest.mark.parametrize("error", [OverflowError("too large"), TypeError(), AssertionError()])
 def test_a_request_that_fails_unexpectedly_is_answered(tmp_path: Path, error: Exception) -> None:
@@ -62,7 +64,10 @@ def test_a_list_breaks_off_the_stuck_starts_of_an_earlier_daemon() -> None:
         container = Container(str(process.pidfd), "/missing", Mock())
         container.process, container.record = process, None if process is of_runc else Mock()
         shim._supervisor.containers[container.id] = container
-    with patch("signal.pidfd_send_signal") as send, patch("time.monotonic", return_value=100):
+    with (
+        patch(SEND_SIGNAL) as send,
+        patch("time.monotonic", return_value=100),
+    ):
         Shim._list(shim, 1, 2, until=101)
         send.assert_not_called()
         Shim._list(shim, 1, 2, until=100)
@@ -101,7 +106,7 @@ def test_only_a_containers_refused_sigkill_goes_to_its_cgroup(asked, is_refused,
     shim._running.return_value = container
     fails = is_refused and not kills_all
     with (
-        patch("signal.pidfd_send_signal", side_effect=PermissionError if is_refused else None),
+        patch(SEND_SIGNAL, side_effect=PermissionError if is_refused else None),
         pytest.raises(PermissionError) if fails else contextlib.nullcontext(),
     ):
         Shim.op_signal(shim, {"container": "c"} | asked, [])
