@@ -18,10 +18,11 @@ from josepy.b64 import b64encode
 from josepy.json_util import field
 from josepy.jwa import ES256
 from josepy.jwk import JWKEC
+from requests.adapters import HTTPAdapter
 
+from common import linux_calls
 from common.crypto import server_certificate
 from common.errors import Invalid
-from common.host import linux_calls
 from common.model.certificates import TOKEN_PATTERN, AcmeAccount, AcmeOrder
 from common.redaction import redact_credentials
 from common.version import VERSION
@@ -53,6 +54,19 @@ class _NewOrder(messages.NewOrder):
     replaces: str | None = field("replaces", omitempty=True)
 
 
+class _Adapter(HTTPAdapter):
+    """Leaves out the stricter checks of Python 3.13, as `internet_client_context` does."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # it gets its roots with each request
+        self._tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+
+    def build_connection_pool_key_attributes(self, *args: Any, **named: Any) -> Any:
+        host, settings = super().build_connection_pool_key_attributes(*args, **named)
+        return host, {**settings, "ssl_context": self._tls}
+
+
 class _Network(client.ClientNetwork):
     def post(self, *args: Any, **named: Any) -> requests.Response:
         """Let's Encrypt refuses a nonce if the request reaches another of its data centres."""
@@ -76,6 +90,7 @@ class AcmeSession:
         self._key = JWKEC(key=_private(self._pem))
         self._last: requests.Response | None = None  # the library's errors lack status and headers
         self._net = _Network(self._key, alg=ES256, user_agent=f"shoal/{VERSION}", timeout=REQUEST_S)
+        self._net.session.mount("https://", _Adapter())
         self._net.session.trust_env = False  # the daemon has chosen the proxy; no .netrc either
         self._net.session.proxies = {"https": proxy} if proxy else {}
         self._net.session.hooks["response"].append(self._note)
