@@ -10,7 +10,7 @@ import subprocess
 from collections.abc import Iterator, Sequence
 from typing import IO
 
-from common.host import linux_calls
+from common import linux_calls
 
 
 @contextlib.contextmanager

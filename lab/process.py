@@ -7,8 +7,8 @@ from pathlib import Path
 
 import msgspec
 
+from common import linux_calls
 from common.disk import atomic_files
-from common.host import linux_calls
 
 
 class Process(msgspec.Struct, frozen=True):

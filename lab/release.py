@@ -6,8 +6,7 @@ import subprocess
 import tarfile
 from pathlib import Path
 
-from common import release_commits
-from common.host import linux_calls
+from common import linux_calls, release_commits
 from lab.machine import Machine
 from lab.namespaces import LabError
 
@@ -52,13 +51,15 @@ def add_linux_calls(code: Path) -> None:
 
     Up to 0.8.0, releases take them from `os` and `signal`.
     """
-    if hasattr(os, "pidfd_open"):
+    if hasattr(os, "pidfd_open") or (code / "common/linux_calls.py").exists():
         return
     calls = Path(linux_calls.__file__).read_text()
-    (code / "common/added_calls.py").write_text(calls + _ADD_CALLS)
-    for package in ("common", "worker"):
-        with (code / package / "__init__.py").open("a") as file:
-            file.write("import common.added_calls\n")
+    for start in filter(
+        Path.exists, (code / name / "__init__.py" for name in ("common", "worker"))
+    ):
+        start.with_name("linux_calls.py").write_text(calls + _ADD_CALLS)
+        with start.open("a") as file:
+            file.write(f"import {start.parent.name}.linux_calls\n")
 
 
 def install(machine: Machine, code: Path) -> Path:

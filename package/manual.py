@@ -21,6 +21,8 @@ from cli.main import shoal
 from common.version import VERSION
 
 # These programs do not use click, so their pages show the output of --help as it is.
+# Before Python 3.13, argparse repeats the value: `-H HOST, --host HOST`.
+_OLD_OPTION = re.compile(r"(-\w) (\S+), (--\S+ \2)")
 _OTHERS = {"shoald": "node.main", "shoal-runtime": "worker.runtime.oci.cli"}
 
 
@@ -89,6 +91,7 @@ def pages() -> Iterator[Page]:
         command = (sys.executable, "-c", f"from {module} import main; main()", "--help")
         plain = os.environ | {"COLUMNS": "80", "NO_COLOR": "1"}
         text = subprocess.check_output(command, env=plain, cwd=Path(__file__).parents[1], text=True)
+        text = _OLD_OPTION.sub(lambda old: f"{old[1]}, {old[3]}".ljust(len(old[0])), text)
         usage, summary, rest = text.strip().split("\n\n", 2)
         usage = " ".join(usage.split()[1:])
         yield Page(program, summary, usage, [summary, Verbatim(rest)])

@@ -19,9 +19,9 @@ from typing import Any, cast
 
 import msgspec
 
+from common import linux_calls
 from common.crypto.der import CERTIFICATE, from_pem
 from common.errors import Forbidden, Invalid
-from common.host import linux_calls
 
 NO_CHECK_TIME = ssl.VerifyFlags(0x200000)  # X509_V_FLAG_NO_CHECK_TIME
 _EXPIRED = 10  # X509_V_ERR_CERT_HAS_EXPIRED

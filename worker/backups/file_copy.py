@@ -9,8 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
+from common import linux_calls
 from common.disk.streamed_files import data_ranges
-from common.host import linux_calls
 
 _COPIED = 8 << 20  # bytes that the kernel copies at once
 _COMPARED = 128 << 10  # bytes that are compared at once; both blocks fit into a CPU's cache

@@ -8,10 +8,10 @@ from typing import Any
 
 import msgspec
 
+from common import linux_calls
 from common.asyncio_tasks import read_in_thread
 from common.errors import Conflict, Invalid, NotFound
 from common.fd_ready import wait_fd_ready
-from common.host import linux_calls
 from common.ids import IdGenerator
 from common.model.base import Model
 from worker.engine.config import container_settings, oci_spec

@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from common.host import linux_calls
+from common import linux_calls
 
 
 def _loaded(name: str) -> Any:

@@ -14,7 +14,7 @@ import os
 import signal
 import struct
 
-from common.host import linux_calls
+from common import linux_calls
 
 CLONE_FS = 0x00000200
 CLONE_NEWNS = 0x00020000

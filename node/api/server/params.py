@@ -378,7 +378,8 @@ def json_header(request: web.Request, name: str, kind: type[T]) -> T | None:
     """
     text = request.headers.get(name, "")
     try:
-        raw = base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
+        standard = text.replace("-", "+").replace("_", "/")  # clients use both alphabets
+        raw = base64.b64decode(standard + "=" * (-len(text) % 4))
         data = _cleaned(msgspec.json.decode(raw or b"null"), kind)
         return None if data is None else msgspec.convert(data, kind)
     except (ValueError, msgspec.DecodeError, RecursionError) as error:

@@ -9,9 +9,9 @@ import time
 
 import pytest
 
+from common import linux_calls
 from common.errors import Conflict
 from common.fd_ready import wait_fd_ready
-from common.host import linux_calls
 from common.model.container import ContainerCreate, HostConfig
 from tests.support.fakes.fake_node import EngineNode, abandon
 from tests.support.inside import is_expected_exit_code

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from common import linux_calls
 from common.errors import Conflict, Invalid, ShoalError
 from common.fd_ready import wait_fd_ready
-from common.host import linux_calls
 from common.model.container import ContainerCreate, DeviceMapping, HostConfig
 from tests.integration.engine.runtime_checks import check_shared_shm
 from tests.support.fakes.fake_node import EngineNode, engine_node

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from common import linux_calls
 from common.errors import Unavailable
 from common.fd_ready import wait_fd_ready
-from common.host import linux_calls
 from common.model.container import ContainerCreate, HostConfig, RestartPolicy
 from common.model.task import HealthConfig
 from tests.support.fakes.fake_node import EngineNode, abandon, engine_node

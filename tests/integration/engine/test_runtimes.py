@@ -12,9 +12,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from common import linux_calls
 from common.errors import Invalid, NotSupported, ShoalError
 from common.fd_ready import wait_fd_ready
-from common.host import linux_calls
 from common.model.container import ContainerCreate, DeviceMapping, HostConfig
 from common.model.task import Ulimit
 from tests.integration.engine.runtime_checks import (

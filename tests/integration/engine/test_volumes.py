@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from common import linux_calls
 from common.errors import Conflict, Invalid, ShoalError
 from common.fd_ready import wait_fd_ready
-from common.host import linux_calls
 from common.model.container import ContainerCreate, HostConfig
 from common.model.image import ImageConfig
 from common.model.mounts import DriverConfig, ImageOptions, Mount, VolumeOptions

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from common.host import linux_calls
+from common import linux_calls
 from tests.integration.oci.oci_tool import PARENT, SILENT, Tool, tool, wait_for_exit
 from tests.support.inside import path_through_descriptors
 from worker.runtime import cgroups

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from common.host import linux_calls
+from common import linux_calls
 from tests.integration.oci.oci_tool import SILENT, tool, wait_for_exit
 
 __all__ = ["tool"]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from common.host import linux_calls
+from common import linux_calls
 from worker.runtime import cgroups, mount_options, oci_plan, secure_join
 from worker.runtime import syscalls as sc
 from worker.runtime.cgroups import base, v1

@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from common.host import linux_calls
+from common import linux_calls
 from worker.network import ipv6_forwarding, netns
 from worker.network.bridge import node_bridge
 from worker.network.controller import controller, dataplane

@@ -11,11 +11,11 @@ from typing import Any
 
 import msgspec
 
+from common import linux_calls
 from common.clock import SystemClock
 from common.config import DaemonConfig
 from common.errors import NotFound
 from common.fd_ready import wait_fd_ready
-from common.host import linux_calls
 from common.model.image import ImageConfig
 from worker.engine.engine import Engine
 from worker.network.model import Attachment, Sandbox, SandboxSpec

@@ -25,7 +25,7 @@ _ONLY_LINUX = {
     "time": "CLOCK_BOOTTIME",
 }
 _CODE = """
-import sys, sysconfig, types
+import os, sys, sysconfig, types
 
 def refuse(event, arguments):
     if event in ("open", "os.listdir", "os.scandir"):
@@ -36,6 +36,7 @@ sys.addaudithook(refuse)
 for module, names in {only_linux!r}.items():
     for name in names.split():
         vars(__import__(module)).pop(name, None)
+os.process_cpu_count = os.cpu_count
 sys.modules.update(dict.fromkeys({absent!r}))
 sysconfig.get_config_vars()  # the name of their file contains the platform
 sys.modules["_scproxy"] = types.SimpleNamespace(_get_proxy_settings=dict, _get_proxies=dict)

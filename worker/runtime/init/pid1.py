@@ -11,7 +11,7 @@ import signal
 import struct
 import sys
 
-from common.host import linux_calls
+from common import linux_calls
 from worker.runtime import syscalls as sc
 
 _BASE = 0x400000

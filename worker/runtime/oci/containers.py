@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from common.host import linux_calls
+from common import linux_calls
 from worker.runtime import cgroups, first_process, state_file
 from worker.runtime import oci_plan as plan
 from worker.runtime.init import container_init, exec, launcher, oci_hooks

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from common.host import linux_calls
+from common import linux_calls
 from worker.runtime import state_file, user_lookup
 from worker.runtime import syscalls as sc
 from worker.runtime.init import container_init, exec, mounts, process_setup

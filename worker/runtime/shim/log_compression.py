@@ -12,7 +12,7 @@ import os
 import signal
 from typing import NamedTuple, NoReturn
 
-from common.host import linux_calls
+from common import linux_calls
 from worker.runtime import logfile
 from worker.runtime import syscalls as sc
 from worker.runtime.reactor import READ, Reactor

@@ -10,7 +10,7 @@ import os
 import signal
 from typing import NamedTuple, NoReturn, Protocol
 
-from common.host import linux_calls
+from common import linux_calls
 from worker.runtime import syscalls as sc
 from worker.runtime.reactor import READ, Reactor
 from worker.runtime.shim import handover

@@ -10,7 +10,7 @@ import signal
 import time
 from collections.abc import Callable
 
-from common.host import linux_calls
+from common import linux_calls
 from worker.runtime import first_process, logfile, oci_plan, state_file
 from worker.runtime import syscalls as sc
 from worker.runtime.plan import ContainerPlan, LogSettings

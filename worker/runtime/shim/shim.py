@@ -23,7 +23,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from common.host import linux_calls
+from common import linux_calls
 from worker.runtime import cgroups, ipc, logfile, oci_plan, state_file
 from worker.runtime.cgroups.devices import allow_tun_device
 from worker.runtime.init import container_init, launcher, trial

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Collection
 from typing import Any
 
-from common.host import linux_calls
+from common import linux_calls
 from worker.runtime import cgroups, state_file
 from worker.runtime.cgroups.slots import MemoryController, OomState, own_slot, parents_of, slot_of
 from worker.runtime.init import exec

@@ -4,7 +4,6 @@
 
 import argparse
 import collections
-import concurrent.futures
 import dataclasses
 import gc
 import logging
@@ -20,6 +19,7 @@ from tests.support.finders.cluster_finder.judges.expectations import Finding
 from tests.support.finders.cluster_finder.kept import known_kinds
 from tests.support.finders.cluster_finder.shrinking import shrink
 from tests.support.finders.cluster_finder.timeline import timeline
+from tests.support.finders.pools import forked_pool
 from tests.support.scenarios.text_format import Scenario, ScenarioError, read, to_text
 
 _USAGE_ERROR = 2
@@ -73,7 +73,7 @@ def _replay(scenario: Scenario) -> int:
 def _search(options: argparse.Namespace) -> int:
     excused = set() if options.known else known_kinds()
     by_kind: dict[str, list[_Found]] = collections.defaultdict(list)
-    with concurrent.futures.ProcessPoolExecutor(options.processes) as pool:
+    with forked_pool(options.processes) as pool:
         for found in (one for some in pool.map(_try_seed, options.seeds) for one in some):
             if options.kind in found.finding.kind:
                 by_kind[found.finding.kind].append(found)

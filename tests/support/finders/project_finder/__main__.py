@@ -4,13 +4,13 @@
 
 import argparse
 import collections
-import concurrent.futures
 import gc
 import os
 import sys
 import time
 
 from tests.support.finders.arguments import SEEDS_HELP, parse_seeds
+from tests.support.finders.pools import forked_pool
 from tests.support.finders.project_finder.draw import sequence
 from tests.support.finders.project_finder.runs import run, shrink
 
@@ -43,7 +43,7 @@ def main() -> int:
     seeds_by_kind = collections.defaultdict(list)
     start_s = time.monotonic()
     gc.freeze()  # or the collector reads all modules again and again
-    with concurrent.futures.ProcessPoolExecutor(args.processes) as pool:
+    with forked_pool(args.processes) as pool:
         for seed, kind in zip(seeds, pool.map(_try, seeds), strict=True):
             if kind:
                 seeds_by_kind[kind].append(seed)

@@ -4,7 +4,6 @@
 
 import argparse
 import collections
-import concurrent.futures
 import gc
 import os
 import re
@@ -12,6 +11,7 @@ import sys
 import time
 
 from tests.support.finders.arguments import SEEDS_HELP, parse_seeds
+from tests.support.finders.pools import forked_pool
 from tests.support.finders.volume_finder.draw import sequence
 from tests.support.finders.volume_finder.runs import run, shrink
 
@@ -47,7 +47,7 @@ def main() -> int:
     seeds = args.seeds
     found, seconds = collections.defaultdict(list), 0.0
     gc.freeze()  # or the collector reads all modules again and again
-    with concurrent.futures.ProcessPoolExecutor(args.processes) as pool:
+    with forked_pool(args.processes) as pool:
         for seed, (text, took) in zip(seeds, pool.map(_try, seeds), strict=True):
             seconds += took
             if text:

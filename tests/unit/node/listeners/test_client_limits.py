@@ -84,7 +84,7 @@ class Port:
 
     async def _kept(self, opening):
         reader, writer = await opening
-        self.stack.callback(writer.transport.abort)
+        self.stack.callback(lambda: writer.transport.abort())  # a lost writer would close it
         return reader, writer
 
 

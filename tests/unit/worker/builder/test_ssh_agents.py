@@ -44,7 +44,7 @@ async def test_a_command_gets_a_socket_for_each_agent(tmp_path: Path) -> None:
         writer.write(b"hello")
         assert await reader.readexactly(5) == b"HELLO"
         writer.close()
-    with pytest.raises(ConnectionRefusedError):
+    with pytest.raises((ConnectionRefusedError, FileNotFoundError)):  # Python 3.13 deletes it
         await asyncio.open_unix_connection(one.source)
 
 

@@ -61,7 +61,7 @@ def test_a_missing_bind_source_is_refused_with_a_hint_for_docker_paths(
         ("link", "link: .*/link is a link to a missing path"),
         ("link/sub", "link/sub: .*/link is a link to a missing path"),
         ("x" * 300, "File name too long"),
-        ("x\0", "embedded null byte"),
+        ("x\0", "embedded null (byte|character)"),
     ],
 )
 def test_a_bind_source_that_cannot_be_created_is_refused(

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from common.host import linux_calls
+from common import linux_calls
 from worker.runtime.cgroups import CgroupV2
 from worker.runtime.reactor import Reactor
 from worker.runtime.shim import stdio as relay

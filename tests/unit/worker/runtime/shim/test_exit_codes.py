@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from common.host import linux_calls
+from common import linux_calls
 from tests.unit.worker.runtime.fake_machine import FakeMachine
 from worker.runtime import syscalls as sc
 from worker.runtime.shim.container import Process

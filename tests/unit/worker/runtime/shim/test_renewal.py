@@ -76,6 +76,7 @@ def test_the_shim_reports_why_it_keeps_its_old_code(
     if "sleep" in code:
         monkeypatch.setattr(renewal, "_CHECK_S", 0.0)
     shim = Shim(busy=1000)
-    assert shim.renew(code) == [reason]
+    [said] = shim.renew(code)
+    assert said.partition(". ")[0] == reason  # Python may add a hint
     for fd in shim.pipe:
         os.close(fd)

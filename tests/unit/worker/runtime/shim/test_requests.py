@@ -16,7 +16,7 @@ from worker.runtime.shim.server import DaemonConnection
 from worker.runtime.shim.shim import Shim
 from worker.runtime.shim.supervisor import Supervisor
 
-SEND_SIGNAL = "common.host.linux_calls.pidfd_send_signal"
+SEND_SIGNAL = "common.linux_calls.pidfd_send_signal"
 
 
 @pytest.mark.parametrize("error", [OverflowError("too large"), TypeError(), AssertionError()])

@@ -240,8 +240,8 @@ def test_oversized_and_unreadable_items_are_refused() -> None:
 
 
 def test_an_item_with_too_many_nested_levels_is_refused() -> None:
-    body = b"\x93\xa6failed\xa1a" + b"\x91" * 100_000 + b"\xc0"
-    with pytest.raises(Invalid, match="cannot be read: maximum recursion depth"):
+    body = b"\x93\xa6failed\xa1a" + b"\x91" * 10_000_000 + b"\xc0"
+    with pytest.raises(Invalid, match=r"cannot be read: (maximum recursion depth|Stack overflow)"):
         list(StreamParser().feed(len(body).to_bytes(4, "big") + body))
 
 

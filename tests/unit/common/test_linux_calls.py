@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from common.host import linux_calls
+from common import linux_calls
 
 
 @pytest.mark.parametrize(("flags", "is_inherited"), [((), False), ((0,), True)])
