@@ -54,9 +54,8 @@ def add_linux_calls(code: Path) -> None:
     if hasattr(os, "pidfd_open") or (code / "common/linux_calls.py").exists():
         return
     calls = Path(linux_calls.__file__).read_text()
-    for start in filter(
-        Path.exists, (code / name / "__init__.py" for name in ("common", "worker"))
-    ):
+    starts = (code / package / "__init__.py" for package in ("common", "worker"))
+    for start in filter(Path.exists, starts):
         start.with_name("linux_calls.py").write_text(calls + _ADD_CALLS)
         with start.open("a") as file:
             file.write(f"import {start.parent.name}.linux_calls\n")

@@ -145,7 +145,7 @@ def impersonate_author(spec: StackSpec) -> Iterator[None]:
     try:
         with acting_as(replace(caller, role=AccessRole.DEPLOY, stacks=stacks)):
             yield
-    except Forbidden as error:
+    except (Forbidden, Hidden) as error:
         raise Forbidden(
             f"the role deploy may have changed {spec.name} since an admin deployed it, so its "
             f"limits apply ({error}); first deploy the stack from your checkout"

@@ -65,6 +65,9 @@ def _has_to_succeed(history: History, command: Command) -> bool:
         return False
     if "ci has stored it" in command.output:
         return False  # it would replace another user's value; the project finder judges that
+    if request.command == "stack env set" and "so its limits apply" in command.output:
+        # It has only the rights of the stored file's author.
+        return not any(one.is_restricted for one in history.commands_within(0, command.began_s))
     if any(history.spec(service, before.at_s) is None for service in request.releases):
         return False  # nothing shows yet whether that service fits
     if _awaits_failed_migration(history, command):
