@@ -1,5 +1,6 @@
 """Changes the record of a volume when a task is placed, or when the user chooses its files."""
 
+import datetime as dt
 from collections.abc import Collection, Iterable, Mapping
 
 from msgspec.structs import replace
@@ -86,7 +87,12 @@ def record_running_task(tx: Tx, service: Service, task: Task) -> None:
 def _has_successor(view: View, task: Task) -> bool:
     """Whether a later task is to take over the slot. Its placement says which copy counts."""
     others = view.find(Task, slot=(task.service_id, task.slot)) if task.slot else ()
-    return any(one.desired_state.to_run and one.created_at > task.created_at for one in others)
+    return any(one.desired_state.to_run and _turn(one) > _turn(task) for one in others)
+
+
+def _turn(task: Task) -> tuple[dt.datetime, bool]:
+    """`stack start` creates the task that resumes and the attempt of its update in one pass."""
+    return task.created_at, not task.resumes
 
 
 def _used(
