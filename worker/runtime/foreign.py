@@ -20,8 +20,6 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from common import linux_calls
-
 
 def _loaded(name: str) -> Any:
     """Return a module that the shim process has loaded. Raises KeyError if there is none."""
@@ -166,7 +164,7 @@ class Foreign:
             record.save(container.folder, begun)
         except OSError as error:
             starter.failure = execution.Failure(128, f"cannot write its record: {error.strerror}")
-            linux_calls.pidfd_send_signal(pidfd, signal.SIGKILL)
+            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
 
     def _listen(self, container: Any) -> str:
         """Create a socket to which the runtime sends the terminal's master, and return its path.
@@ -285,7 +283,7 @@ class Foreign:
         """Let the runtime delete its data about the container, and then call `then`."""
         try:
             pid = self._spawn_delete(container.id, runtime)
-            pidfd = linux_calls.pidfd_open(pid)
+            pidfd = sc.pidfd_open(pid)
         except OSError:  # the runtime was uninstalled meanwhile
             then()
             return
@@ -371,7 +369,7 @@ def _open(text: str) -> Any:
     """
     with contextlib.suppress(ValueError, OSError):
         pid = int(text)
-        return held.Process(pid, linux_calls.pidfd_open(pid))
+        return held.Process(pid, sc.pidfd_open(pid))
     return None
 
 

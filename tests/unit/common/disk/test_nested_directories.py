@@ -1,6 +1,7 @@
 """Tests functions that must work with the many nested directories that containers can create."""
 
 import os
+import resource
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -36,6 +37,16 @@ def test_the_files_in_many_nested_directories_are_measured(deep: Path) -> None:
 
 def test_many_nested_directories_are_removed(deep: Path) -> None:
     remove_tree(deep)
+    assert not deep.exists()
+
+
+def test_they_are_removed_with_fewer_descriptors_than_levels(deep: Path) -> None:
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1024, limits[1]))
+    try:
+        remove_tree(deep)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     assert not deep.exists()
 
 
