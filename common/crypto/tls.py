@@ -14,6 +14,7 @@ import functools
 import hashlib
 import os
 import ssl
+import sys
 from collections.abc import Mapping
 from typing import Any, cast
 
@@ -23,6 +24,7 @@ from common import linux_calls
 from common.crypto.der import CERTIFICATE, from_pem
 from common.errors import Forbidden, Invalid
 
+AUTHORITY_FILES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt")
 NO_CHECK_TIME = ssl.VerifyFlags(0x200000)  # X509_V_FLAG_NO_CHECK_TIME
 _EXPIRED = 10  # X509_V_ERR_CERT_HAS_EXPIRED
 REVOKED = 23  # X509_V_ERR_CERT_REVOKED
@@ -108,6 +110,19 @@ def shared_unverified_context() -> ssl.SSLContext:
     return unverified_context()
 
 
+def machine_authorities() -> str | None:
+    """Return the file of the authorities that this machine trusts, if OpenSSL would not take it.
+
+    Conda's OpenSSL has a list of its own, which lacks what an admin has added.
+    """
+    paths = ssl.get_default_verify_paths()
+    is_chosen = paths.openssl_cafile_env in os.environ or paths.openssl_capath_env in os.environ
+    is_own = paths.openssl_cafile.startswith(f"{os.path.realpath(sys.base_prefix)}/ssl/")
+    if is_chosen or not is_own:
+        return None
+    return next(filter(os.path.exists, AUTHORITY_FILES), None)
+
+
 def internet_client_context(authorities: str = "") -> ssl.SSLContext:
     """Return the TLS settings for servers outside the cluster.
 
@@ -115,7 +130,7 @@ def internet_client_context(authorities: str = "") -> ssl.SSLContext:
     machine trusts. As in docker and curl, the stricter checks of Python 3.13 are off: they would
     refuse certificates that were created as in Docker's documentation.
     """
-    context = ssl.create_default_context(cafile=authorities or None)
+    context = ssl.create_default_context(cafile=authorities or machine_authorities())
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
 

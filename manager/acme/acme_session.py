@@ -22,6 +22,7 @@ from requests.adapters import HTTPAdapter
 
 from common import linux_calls
 from common.crypto import server_certificate
+from common.crypto.tls import machine_authorities
 from common.errors import Invalid
 from common.model.certificates import TOKEN_PATTERN, AcmeAccount, AcmeOrder
 from common.redaction import redact_credentials
@@ -61,6 +62,7 @@ class _Adapter(HTTPAdapter):
         super().__init__()
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # it gets its roots with each request
         self._tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        self._tls.hostname_checks_common_name = False
 
     def build_connection_pool_key_attributes(self, *args: Any, **named: Any) -> Any:
         host, settings = super().build_connection_pool_key_attributes(*args, **named)
@@ -105,7 +107,7 @@ class AcmeSession:
             roots.flush()
             system = ssl.get_default_verify_paths()
             own = self._account.directory_ca and f"/proc/self/fd/{roots.fileno()}"
-            verify: Any = own or system.cafile or system.capath or True
+            verify: Any = own or machine_authorities() or system.cafile or system.capath or True
             self._net.verify_ssl = verify
             try:
                 directory = client.ClientV2.get_directory(self._account.directory, self._net)

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from common.asyncio_tasks import race, read_in_thread, run_in_own_thread
 from common.config import DaemonConfig
+from common.crypto.tls import AUTHORITY_FILES
 from common.disk import atomic_files
 from common.errors import Conflict, NotFound, ShoalError
 from common.host import restic
@@ -52,7 +53,6 @@ _REMOVE_S = 15.0
 _ERRORS_MAX = 64 << 10
 
 _SYSTEM = ("/usr", "/bin", "/lib", "/lib64")
-_AUTHORITIES = ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt")
 # `inspect` would show the container's own variables, so the shell reads them from a file.
 _SCRIPT = f". {FILES}/variables; trap 'kill -INT $!; wait' INT TERM; restic \"$@\" 3>&2 & wait $!"
 # `restic unlock` removes a lock with its own host name if the lock's process id is free. Each
@@ -174,7 +174,9 @@ class ResticRunner:
         cache = self._directory / "cache"
         cache.mkdir(mode=0o700, parents=True, exist_ok=True)
         mounts = [bind_mount(at, at) for at in _SYSTEM if os.path.isdir(at)]
-        mounts += [bind_mount(at, _AUTHORITIES[0]) for at in _AUTHORITIES if os.path.isfile(at)][:1]
+        mounts += [
+            bind_mount(at, AUTHORITY_FILES[0]) for at in AUTHORITY_FILES if os.path.isfile(at)
+        ][:1]
         mounts.append(bind_mount(cache, "/cache", writable=True))
         if access.directory:
             source, read_only = access.directory, not command.writes

@@ -2,11 +2,13 @@
 
 import asyncio
 import ssl
+import sys
 from pathlib import Path
 
 import pytest
 
 from common.config import HttpProxyConfig
+from common.crypto import tls
 from tests.support.certificates import Authority
 from worker.builder.http_source import download
 from worker.images.registry.registry_client import HttpSessions
@@ -40,3 +42,27 @@ async def test_servers_with_certificates_of_local_cas_are_trusted(
         finally:
             await web.close()
         assert await download(url, tmp_path, "", "/") == "file"
+
+
+@pytest.mark.parametrize(
+    ("default", "variable", "takes_machines"),
+    [
+        ("conda/ssl/cert.pem", "", True),
+        ("conda/ssl/cert.pem", "SSL_CERT_DIR", False),
+        ("x", "", False),
+    ],
+)
+def test_the_machines_authorities_replace_those_of_conda(
+    tmp_path, monkeypatch, default, variable, takes_machines
+):
+    made = Authority().issue(tmp_path / "made", "x")
+    paths = ssl.get_default_verify_paths()._replace(openssl_cafile=str(tmp_path / default))
+    monkeypatch.setattr(ssl, "get_default_verify_paths", lambda: paths)
+    monkeypatch.setattr(sys, "base_prefix", str(tmp_path / "conda"))
+    monkeypatch.setattr(tls, "AUTHORITY_FILES", ("/missing", str(made / "ca.pem")))
+    for name in ("SSL_CERT_FILE", "SSL_CERT_DIR"):
+        monkeypatch.delenv(name, raising=False)
+    if variable:
+        monkeypatch.setenv(variable, str(tmp_path))
+    root = ssl.PEM_cert_to_DER_cert((made / "ca.pem").read_text())
+    assert (root in tls.internet_client_context().get_ca_certs(binary_form=True)) is takes_machines
