@@ -1,7 +1,7 @@
 # Shoal. `make` lists what you can do.
 SHELL := /bin/bash
-# The Python of .python-version, or else another that is new enough. Its real path also works for other users.
-PYTHON ?= $(shell for p in python$$(cat .python-version) python3 /usr/bin/python3; do \
+# The Python of .python-version, or else another that is new enough. Its real path bypasses pyenv's shims.
+PYTHON ?= $(shell for p in python$$(cat .python-version) python3 /usr/bin/python3 python3.{14..11}; do \
 	$$p -c 'import os, sys, venv, ensurepip; assert sys.version_info >= (3, 11); print(os.path.realpath(sys.executable))' 2>/dev/null && break; done)
 # On servers, the Debian package runs with the distribution's.
 DEBIAN_PYTHON := /usr/bin/python3

@@ -20,9 +20,9 @@ from cli.command_table import COMMANDS
 from cli.main import shoal
 from common.version import VERSION
 
-# These programs do not use click, so their pages show the output of --help as it is.
 # Before Python 3.13, argparse repeats the value: `-H HOST, --host HOST`.
 _OLD_OPTION = re.compile(r"(-\w) (\S+), (--\S+ \2)")
+# These programs do not use click, so their pages show the output of --help as it is.
 _OTHERS = {"shoald": "node.main", "shoal-runtime": "worker.runtime.oci.cli"}
 
 

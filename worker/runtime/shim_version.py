@@ -8,6 +8,7 @@ import sys
 from enum import Enum
 from pathlib import Path
 
+from common import linux_calls
 from common.release_versions import is_older
 from common.version import VERSION
 
@@ -33,6 +34,7 @@ def installed_version() -> str:
         for path in sorted((worker / package).rglob("*.py")):
             digest.update(f"{path.relative_to(worker)}\0".encode())
             digest.update(path.read_bytes())
+    digest.update(Path(linux_calls.__file__).read_bytes())
     return f"{VERSION}+{digest.hexdigest()[:_DIGITS]}"
 
 
