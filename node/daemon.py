@@ -22,6 +22,7 @@ from aiohttp import web
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
 from common.config import JOIN_ATTEMPTS_FILE, SWARM_DIRECTORY, DaemonConfig
+from common.disk import lookup
 from common.errors import Forbidden, NotManager
 from common.host.memory_tuning import freeze_gc
 from common.ids import IdGenerator
@@ -309,7 +310,7 @@ class Daemon:
             await stack.enter_async_context(self._worker.open())
             stack.push_async_callback(self._close_swarm)
             state_dir = self.config.state_dir
-            if (state_dir / SWARM_DIRECTORY).exists() or (state_dir / JOIN_ATTEMPTS_FILE).exists():
+            if any(lookup.exists(state_dir / one) for one in (SWARM_DIRECTORY, JOIN_ATTEMPTS_FILE)):
                 await self.load_swarm().start(unlock_key)
                 self._log_kept_listen_address()
             runner = web.AppRunner(

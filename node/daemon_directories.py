@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from common.config import DaemonConfig
-from common.disk import atomic_files
+from common.disk import atomic_files, lookup
 from common.errors import Conflict, Invalid
 from node.listeners.api_sockets import UNIX
 from worker.volumes.mount import mounts_directory
@@ -67,7 +67,7 @@ def _open_lock(path: Path) -> int:
     try:
         return os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
-        if error.errno != errno.EROFS or not path.exists():
+        if error.errno != errno.EROFS or not lookup.exists(path):
             raise
     log.warning("%s is on a read-only disk: containers can be stopped, not started", path.parent)
     return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -118,7 +118,7 @@ def pair_state_and_run_dirs(config: DaemonConfig, patience_s: float = _SHIM_END_
     is_ours = old_run is not None and _recorded(old_run / _STATE_DIR) == state
     if old_run and old_run != run and is_ours and _has_shim(old_run, patience_s):
         raise _changed("run_dir", config.run_dir, old_run)
-    if old_run != run and (state / _RUN_DIR).exists():
+    if old_run != run and lookup.exists(state / _RUN_DIR):
         log.warning("%s names another run_dir, or is damaged; writing it again", state / _RUN_DIR)
     if (old_state, old_run) != (state, run):
         with contextlib.suppress(OSError):  # the daemon also starts on a full or read-only disk

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
-from common.disk import state_files
+from common.disk import lookup, state_files
 from manager.raft.errors import (
     EncryptionKeyMissing,
     IntegrityCheckFailed,
@@ -189,7 +189,7 @@ class SnapshotStore:
         return self._directory / f"snapshot-{meta.index:016x}-{meta.term:016x}"
 
     def _paths(self) -> list[Path]:
-        found = self._directory.glob("snapshot-*")
+        found = lookup.glob(self._directory, "snapshot-*")
         return sorted(path for path in found if path.suffix != ".tmp")
 
 

@@ -24,6 +24,7 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from common.asyncio_tasks import run_in_thread_shielded
+from common.disk import lookup
 from common.disk.reserve import is_disk_full_error
 from common.errors import Conflict
 from manager.raft.errors import CleanupFailed, LogCorrupted, SnapshotGone, StorageFailed
@@ -274,7 +275,7 @@ class FileStorage:
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._take_lock()
         for pattern in ("*.tmp", ".*.new"):  # spare and incomplete files of the last run
-            for leftover in self._directory.glob(pattern):
+            for leftover in lookup.glob(self._directory, pattern):
                 leftover.unlink()
         self.keyring.load()
         snapshot, damaged = self._snapshots.newest()

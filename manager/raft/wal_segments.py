@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from common.crypto.encryption import DecryptionFailed, FileCipher, new_salt
-from common.disk import atomic_files
+from common.disk import atomic_files, lookup
 from manager.raft import file_io
 from manager.raft.errors import IntegrityCheckFailed, LogCorrupted, NewerFormat
 from manager.raft.keyring import Keyring
@@ -92,7 +92,7 @@ class WalSegments:
         chain = 0
         tail = SegmentScan([], [], 0, 0, SegmentTailKind.CLEAN)
         sealer: FileCipher | None = None
-        paths = sorted(self._directory.glob("log-*.wal"))
+        paths = sorted(lookup.glob(self._directory, "log-*.wal"))
         self._reappeared.clear()
         for path in paths:
             is_last = path is paths[-1]
@@ -347,7 +347,7 @@ def wal_member_id(directory: Path) -> str:
 
     Call it in a thread: it blocks. Raises LogCorrupted.
     """
-    for path in sorted(directory.glob("log-*.wal")):
+    for path in sorted(lookup.glob(directory, "log-*.wal")):
         with path.open("rb") as file:
             records = scan_segment(file.read(_HEADER_BYTES)).records
         if records:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.clock import Clock
-from common.disk import atomic_files
+from common.disk import atomic_files, lookup
 from common.errors import ShoalError, describe_error
 from common.model.cluster import Cluster
 from common.state_backups.backup_file import BackupReader
@@ -142,7 +142,7 @@ class AutomaticBackups:
     def _names(self, now: dt.datetime) -> list[str]:
         """Return the names of the backups, the oldest first."""
         return sort_backup_names(
-            os.listdir(self._directory) if self._directory.exists() else (), now
+            os.listdir(self._directory) if lookup.exists(self._directory) else (), now
         )
 
 

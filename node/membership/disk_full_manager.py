@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from common.asyncio_tasks import read_in_thread
+from common.disk import lookup
 from common.disk.reserve import MANAGER_PAUSED, is_disk_full_error
 from common.errors import NoLeader
 from manager.raft.storage import SEGMENT_BYTES
@@ -61,7 +62,7 @@ def has_disk_space(directory: Path) -> bool:
     """Whether another segment and a snapshot fit into `directory`. It blocks."""
     probe = directory / "room.tmp"  # after a crash, the next start removes it
     try:
-        snapshots = (path.stat().st_size for path in directory.glob("snapshot-*"))
+        snapshots = (path.stat().st_size for path in lookup.glob(directory, "snapshot-*"))
         needed = SEGMENT_BYTES + _SMALL_FILES + max(snapshots, default=0)
         directory.mkdir(mode=0o700, exist_ok=True)
         found = os.statvfs(directory)

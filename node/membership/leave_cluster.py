@@ -4,6 +4,7 @@ import contextlib
 import logging
 
 from common.asyncio_tasks import read_in_thread
+from common.disk import lookup
 from common.errors import ShoalError, Unavailable
 from node.membership.cluster_membership import ClusterMembership
 from node.membership.credentials.identity import IdentityFiles
@@ -86,8 +87,8 @@ async def _check_leave(swarm: Swarm) -> None:
 
 def _may_have_state(files: IdentityFiles, *, has_started: bool) -> bool:
     """Whether leaving would delete a Raft log, or the keys of one that was moved. It blocks."""
-    may_be_moved = not has_started or any(files.directory.glob("*/*.wal"))
-    return files.has_raft_log() or (may_be_moved and files.keyring.path.exists())
+    may_be_moved = not has_started or any(lookup.glob(files.directory, "*/*.wal"))
+    return files.has_raft_log() or (may_be_moved and lookup.exists(files.keyring.path))
 
 
 async def _leave_raft(member: ClusterMembership) -> None:

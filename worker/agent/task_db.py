@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 
 from common.asyncio_tasks import run_in_thread_shielded
-from common.disk import state_files
+from common.disk import lookup, state_files
 from common.model.task import Task, TaskStatus
 from common.protocol.timeouts import RETRY_MAX_S
 
@@ -158,7 +158,7 @@ class TaskDatabase:
             error,
             "The tasks of this node keep running, and its managers send them again.",
         )
-        if wal.exists():
+        if lookup.exists(wal):
             # the name that SQLite expects for the write-ahead log of the renamed database
             wal.rename(aside.with_name(aside.name + "-wal"))
         index.unlink(missing_ok=True)  # SQLite creates it again from the write-ahead log

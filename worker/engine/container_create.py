@@ -12,6 +12,7 @@ import msgspec
 from common import trial_cluster
 from common.asyncio_tasks import read_in_thread, run_in_own_thread, run_in_thread_shielded
 from common.clock import Clock
+from common.disk import lookup
 from common.errors import Invalid, NotFound, NotSupported, ShoalError
 from common.host.user_namespace import without_root
 from common.ids import IdGenerator
@@ -362,11 +363,11 @@ def _check_source(point: MountPoint, make: bool) -> None:
     """
     source = Path(point.source)
     try:
-        if point.destination == mount_points.DEV and not (source / "null").exists():
+        if point.destination == mount_points.DEV and not lookup.exists(source / "null"):
             raise Invalid(
                 f"bind {source}: only a directory with devices can replace /dev: use /dev itself"
             )
-        if source.exists():
+        if lookup.exists(source):
             return
         if make:
             source.mkdir(parents=True, exist_ok=True)

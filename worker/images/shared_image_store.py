@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
-from common.disk import atomic_files
+from common.disk import atomic_files, lookup
 from common.disk.disk_space import read_disk_space
 from common.disk.remove_tree import remove_tree
 from common.docker.image_reference import Reference
@@ -73,16 +73,16 @@ class SharedImageStore:
 
     def has_images(self) -> bool:
         """Whether this node may have files of shared images. Call it in a thread: it blocks."""
-        return self._kept.is_dir()
+        return lookup.is_dir(self._kept)
 
     def has_all(self, digests: Collection[str]) -> bool:
         """Whether this node has a copy of each of these images."""
-        return all((self._kept / _hex(digest)).exists() for digest in digests)
+        return all(lookup.exists(self._kept / _hex(digest)) for digest in digests)
 
     def kept_since(self) -> dict[str, float]:
         """Return when each image was last shared or needed. Call it in a thread: it blocks."""
         times = {}
-        for path in self._kept.glob("?" * 64):
+        for path in lookup.glob(self._kept, "?" * 64):
             with contextlib.suppress(FileNotFoundError):  # it has expired meanwhile
                 times[f"sha256:{path.name}"] = path.stat().st_mtime
         return times
@@ -94,7 +94,7 @@ class SharedImageStore:
         """
         found: dict[str, int] = {}
         seen: set[str] = set()
-        for path in sorted(self._kept.glob("?" * 64)):
+        for path in sorted(lookup.glob(self._kept, "?" * 64)):
             with contextlib.suppress(FileNotFoundError):  # it has expired meanwhile
                 names = set(path.read_text(errors="replace").split()) - seen
                 seen |= names
@@ -178,7 +178,7 @@ class SharedImageStore:
 
     def _create_directories(self) -> None:
         for directory in (self._directory, self._blobs, self._kept):
-            if not directory.is_dir():
+            if not lookup.is_dir(directory):
                 with translate_disk_full(self._directory):
                     directory.mkdir(exist_ok=True)
                 atomic_files.sync_directory(directory.parent)
@@ -215,7 +215,7 @@ class SharedImageStore:
 
     def _note(self, digest: str, parts: list[Descriptor], now: float) -> None:
         path, text = self._kept / _hex(digest), " ".join(_hex(one.digest) for one in parts).encode()
-        if not path.exists() or path.read_bytes() != text:
+        if not lookup.exists(path) or path.read_bytes() != text:
             with translate_disk_full(self._directory):
                 atomic_files.replace(path, text)
         os.utime(path, (now, now))

@@ -14,6 +14,7 @@ import errno
 import logging
 from pathlib import Path
 
+from common.disk import lookup
 from worker.volumes.csi_node import PUBLISHED, STAGED
 from worker.volumes.mount import contains_mounts
 
@@ -32,11 +33,11 @@ def symlink_mount_directory(directory: Path, run_dir: Path, *, after_boot: bool)
     target = run_dir.with_name(f"{run_dir.name}-cluster-volumes")
     target.mkdir(exist_ok=True)
     target.chmod(0o700)  # other users must not reach the files of volumes
-    if directory.is_symlink():
-        if directory.exists() or not directory.readlink().name.endswith("-cluster-volumes"):
+    if lookup.is_symlink(directory):
+        if lookup.exists(directory) or not directory.readlink().name.endswith("-cluster-volumes"):
             return
         directory.unlink()  # it was made for another `run_dir`, before a reboot
-    if directory.exists():
+    if lookup.exists(directory):
         if not after_boot or contains_mounts(directory):
             return
         try:

@@ -23,7 +23,7 @@ import msgspec
 from common.asyncio_tasks import read_in_thread, run_in_thread_shielded
 from common.backoff import Backoff
 from common.csi.client import CSIPlugins
-from common.disk import state_files
+from common.disk import lookup, state_files
 from common.errors import Conflict, NotFound, ShoalError
 from common.model.node import NodeCSIInfo
 from common.model.task import Task
@@ -359,7 +359,7 @@ def _leftovers(directory: Path) -> dict[str, _MountRecord]:
         except state_files.CorruptFile as error:
             remedy = f"The volume stays mounted under {each} until a manager names it again."
             for damaged in (path, each / f"{_META}{state_files.COPY}"):
-                if damaged.exists():
+                if lookup.exists(damaged):
                     state_files.quarantine(damaged, error, remedy)
         except OSError as error:
             log.error("cannot read %s, so that volume stays mounted: %s", path, error)
@@ -391,7 +391,7 @@ def _prepare(directory: Path, meta: _MountRecord) -> None:
 
 def _is_directory(place: Path) -> bool:
     """Whether `place` is a directory, and not a link or a device, which need no mount."""
-    return not place.is_symlink() and place.is_dir()
+    return not lookup.is_symlink(place) and lookup.is_dir(place)
 
 
 def _remove(place: Path) -> None:

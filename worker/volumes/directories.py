@@ -31,7 +31,7 @@ from pathlib import Path
 
 import msgspec
 
-from common.disk import atomic_files, state_files
+from common.disk import atomic_files, lookup, state_files
 from common.disk.remove_tree import remove_tree, rename_for_deletion
 from worker.volumes import mount
 from worker.volumes.api_json import Volume
@@ -74,7 +74,7 @@ class VolumeDirectories:
                 # Keep a complete copy until the leader decides about it. It may be the volume's
                 # only copy. Its record can be restored from the copy of the record.
                 if not any(
-                    (directory / f"{RECORD}{end}").exists() for end in ("", state_files.COPY)
+                    lookup.exists(directory / f"{RECORD}{end}") for end in ("", state_files.COPY)
                 ):
                     delete_unused(directory)
             elif volume := self._load(directory, is_used):
@@ -83,7 +83,7 @@ class VolumeDirectories:
 
     def _load(self, directory: Path, is_used: Callable[[str], object]) -> Volume | None:
         try:
-            if not directory.is_dir():
+            if not lookup.is_dir(directory):
                 return None
             try:
                 return _read(directory)
@@ -111,7 +111,7 @@ class VolumeDirectories:
             return None
         text = corruption_warning(directory.name, lost)
         for path in (directory / RECORD, directory / f"{RECORD}{state_files.COPY}"):
-            if path.exists() and path.stat().st_size:
+            if lookup.exists(path) and path.stat().st_size:
                 state_files.quarantine(path, error, f"Its data is untouched: {text}.")
         _log.warning("volume %s: %s", directory, text)
         volume = _unknown(directory, lost)
@@ -129,7 +129,7 @@ class VolumeDirectories:
         that no container uses. `unmark_for_removal` removes the mark.
         """
         directory = self.root / volume.name
-        is_new = not directory.exists()
+        is_new = not lookup.exists(directory)
         try:
             if is_new:
                 _create(directory)
@@ -224,7 +224,7 @@ class VolumeDirectories:
 
     def is_marked_for_removal(self, name: str) -> bool:
         """Whether `create` or `mark_for_removal` has marked the volume for removal."""
-        return (self.root / name / _PENDING).exists()
+        return lookup.exists(self.root / name / _PENDING)
 
     def begin_populating(self, name: str) -> None:
         """Mark the empty volume, because an image's files are now copied into it."""
@@ -241,10 +241,10 @@ class VolumeDirectories:
         container uses the volume.
         """
         mark = self.root / name / _FILLING
-        if not mark.exists():
+        if not lookup.exists(mark):
             return
         data = Path(os.path.realpath(self.root / name / DATA))
-        if data.is_dir():
+        if lookup.is_dir(data):
             # Rename the directory first, because the thread that copies the files may still run
             # when the daemon ends.
             gone = self.root / f".{data.stat().st_ino}.removing"
@@ -355,7 +355,7 @@ def _traces(directory: Path, is_used: bool) -> VolumeRemnants:
     return VolumeRemnants(
         has_record=_records(directory),
         has_data=not has_mount
-        and (directory / DATA).is_dir()
+        and lookup.is_dir(directory / DATA)
         and bool(os.listdir(directory / DATA)),
         has_others=_others(directory),
         has_mount=has_mount,
@@ -390,7 +390,7 @@ def _others(directory: Path) -> bool:
 
 def _unmark(mark: Path) -> None:
     """Remove the file `mark`. If it does not exist, this works on a read-only disk, too."""
-    if mark.exists():
+    if lookup.exists(mark):
         mark.unlink(missing_ok=True)
 
 

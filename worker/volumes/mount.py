@@ -20,6 +20,7 @@ from pathlib import Path
 
 import msgspec
 
+from common.disk import lookup
 from common.disk.mount_table import read_mounts
 from common.host.user_namespace import without_root
 from worker.runtime import syscalls as sc
@@ -86,7 +87,7 @@ def is_managed_symlink(place: Path) -> bool:
     """
     if _place(place) in mount_points():  # do not access a mount, because its server may not answer
         return False
-    return place.is_symlink() and Path(os.readlink(place)).parent.name.endswith(_ASIDE)
+    return lookup.is_symlink(place) and Path(os.readlink(place)).parent.name.endswith(_ASIDE)
 
 
 def mount_point(place: Path) -> Path:

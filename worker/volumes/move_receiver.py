@@ -15,7 +15,7 @@ from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import BinaryIO
 
-from common.disk import atomic_files, state_files
+from common.disk import atomic_files, lookup, state_files
 from common.errors import Conflict, Invalid
 from worker.volumes import api_json, local_driver_options
 from worker.volumes.directories import (
@@ -153,7 +153,7 @@ def remove_received_copy(root: Path, move_id: str) -> None:
 
 
 def _remove(directory: Path) -> None:
-    if directory.exists():
+    if lookup.exists(directory):
         # Without the record, the copy no longer counts as complete, even after a crash.
         state_files.remove(directory / RECORD)
         shutil.rmtree(directory)

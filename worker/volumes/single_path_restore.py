@@ -11,7 +11,7 @@ The restored files wait in the directory of another volume, which then gets the 
 import os
 from pathlib import Path
 
-from common.disk import atomic_files
+from common.disk import atomic_files, lookup
 from common.disk.remove_tree import remove_tree
 from common.errors import Conflict
 from worker.volumes import online_swap
@@ -31,7 +31,7 @@ def with_sqlite_journals(path: str) -> list[str]:
 
 
 def is_sqlite(path: Path) -> bool:
-    if path.is_symlink() or not path.is_file():
+    if lookup.is_symlink(path) or not lookup.is_file(path):
         return False
     with path.open("rb") as file:
         return file.read(len(SQLITE_HEADER)) == SQLITE_HEADER
@@ -41,7 +41,7 @@ def check_parent_dirs(live: Path, path: str) -> None:
     """Raise Conflict if the way to `path` has a file, or a link, which may leave the volume."""
     for parent in reversed(Path(path).parents[:-1]):
         at = live / parent
-        if at.is_symlink() or (at.exists() and not at.is_dir()):
+        if lookup.is_symlink(at) or (lookup.exists(at) and not lookup.is_dir(at)):
             raise Conflict(f"{parent} is no directory in the volume now; restore that path instead")
 
 
@@ -49,7 +49,7 @@ def prepare_swap(other: Path, path: str) -> None:
     """Get the directory `other` ready for `swap_in_restored`. Its data are the restored files."""
     if not is_sqlite(other / DATA / path):
         for unrelated in (other / DATA / one for one in with_sqlite_journals(path)[1:]):
-            if unrelated.is_dir() and not unrelated.is_symlink():
+            if lookup.is_dir(unrelated) and not lookup.is_symlink(unrelated):
                 remove_tree(unrelated)
             unrelated.unlink(missing_ok=True)
         atomic_files.replace(other / _INODE, b"%d" % (other / DATA / path).lstat().st_ino)
@@ -69,11 +69,11 @@ def swap_in_restored(live: Path, other: Path, path: str) -> None:
         atomic_files.sync_directory(source.parent)
 
     check_parent_dirs(live, path)
-    if (other / _INODE).exists():
+    if lookup.exists(other / _INODE):
         online_swap.swap(live, restored, other / DATA, path, int((other / _INODE).read_bytes()))
         return
     try:
-        if restored.exists():
+        if lookup.exists(restored):
             for one in with_sqlite_journals(path) if is_sqlite(restored / path) else [path]:
                 if os.path.lexists(live / one):
                     move(live / one, other / DATA / one)
@@ -81,7 +81,7 @@ def swap_in_restored(live: Path, other: Path, path: str) -> None:
         for new in map(Path, with_sqlite_journals(path)):
             if os.path.lexists(placing / new):
                 # Directories that are gone come back with their owners.
-                top = next((p for p in reversed(new.parents) if not (live / p).exists()), new)
+                top = next((p for p in reversed(new.parents) if not lookup.exists(live / p)), new)
                 move(placing / top, live / top)
     except OSError:
         for source, target in reversed(done):

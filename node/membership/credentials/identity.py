@@ -30,7 +30,7 @@ import msgspec
 from common.asyncio_tasks import run_in_thread_shielded
 from common.config import SWARM_DIRECTORY
 from common.crypto.tls import Credentials
-from common.disk import atomic_files, state_files
+from common.disk import atomic_files, lookup, state_files
 from common.errors import Invalid, Unavailable
 from common.protocol.dispatcher import ManagerAddress, RevokedNodes
 from common.protocol.timeouts import RETRY_MAX_S
@@ -243,7 +243,7 @@ class IdentityFiles:
     def quarantine_state(self, trouble: StateFileUnusable) -> None:
         """Rename a corrupt state.json and its copy, so that a new one can be written."""
         for path in (self._state, self._state.with_name(self._state.name + state_files.COPY)):
-            if path.exists():
+            if lookup.exists(path):
                 state_files.quarantine(
                     path, trouble.__cause__, "It was made again from the Raft log."
                 )
@@ -253,7 +253,7 @@ class IdentityFiles:
 
         Files that cannot be deleted now are deleted at the next start.
         """
-        if not self.directory.exists():
+        if not lookup.exists(self.directory):
             return
         self._state.with_name(self._state.name + state_files.COPY).unlink(missing_ok=True)
         try:
@@ -285,7 +285,7 @@ class IdentityFiles:
 
         The keyring can then delete the keys of the log.
         """
-        gone = list(self.raft_directory.iterdir()) if self.raft_directory.exists() else []
+        gone = list(self.raft_directory.iterdir()) if lookup.exists(self.raft_directory) else []
         shutil.rmtree(self.raft_directory, ignore_errors=True)
         for path in gone:
             self.keyring.on_file_deleted(path.name)
@@ -296,7 +296,7 @@ class IdentityFiles:
         Call `wipe_raft` first. Does nothing while the key in node.pem is still encrypted.
         """
         # On a read-only disk, it is an error to remove a file, even if it does not exist.
-        exists = any(self.directory.glob(f"{self.keyring.path.name}*"))
+        exists = any(lookup.glob(self.directory, f"{self.keyring.path.name}*"))
         if exists and not self.is_key_encrypted:
             key_files.remove(self.keyring.path)
             self.keyring = Keyring(self.keyring.path)
@@ -326,7 +326,7 @@ def _parse_credentials(data: bytes) -> tuple[bytes, bytes, bytes]:
 def _remove(path: Path) -> None:
     """Remove a file, or a directory with its contents. An error is only logged."""
     try:
-        if path.is_dir() and not path.is_symlink():
+        if lookup.is_dir(path) and not lookup.is_symlink(path):
             shutil.rmtree(path)
         else:
             path.unlink(missing_ok=True)

@@ -18,11 +18,11 @@ import errno
 import logging
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from functools import partial
 from pathlib import Path
 
-from common.disk import atomic_files, state_files
+from common.disk import atomic_files, lookup, state_files
 from common.disk.remove_tree import remove_tree, rename_for_deletion
 from worker.engine.model import overlay2_compat, record_recovery
 from worker.engine.model.container import ContainerRecord, ContainerState, RecordCorruption
@@ -168,7 +168,9 @@ def _link_mtab(own: Path, images: list[Path]) -> None:
     """
     there = [directory for directory in images if os.path.lexists(directory)]
     if any(
-        directory.is_symlink() or not directory.is_dir() or os.path.lexists(directory / "mtab")
+        lookup.is_symlink(directory)
+        or not lookup.is_dir(directory)
+        or os.path.lexists(directory / "mtab")
         for directory in there
     ):
         return
@@ -231,10 +233,19 @@ def _is_unused(path: Path) -> bool:
     """Whether `path` is still as `create` put it into a container's directory."""
     if path.name in _PARTS:
         own = _OWN_FILES if path.name == "upper" else set()
-        return all(str(one.relative_to(path)) in own for one in path.rglob("*"))
+        return _has_only(path, own)
     if path.name in overlay2_compat.FILES:
         return True
     return path.name in (RECORD, COPY, f".{RECORD}.new") and not path.stat().st_size
+
+
+def _has_only(directory: Path, names: Set[str], prefix: str = "") -> bool:
+    """Whether all that is below `directory` has one of these relative paths. Raises OSError."""
+    return all(
+        f"{prefix}{path.name}" in names
+        and (lookup.is_symlink(path) or _has_only(path, names, f"{prefix}{path.name}/"))
+        for path in lookup.glob(directory, "*")
+    )
 
 
 def _rebuild(directory: Path, why: str) -> ContainerRecord:
@@ -242,14 +253,14 @@ def _rebuild(directory: Path, why: str) -> ContainerRecord:
     is_aside = True
     try:
         for path in (directory / RECORD, directory / COPY):
-            if path.exists() and path.stat().st_size:
+            if lookup.exists(path) and path.stat().st_size:
                 state_files.quarantine(path, why, _remedy(directory))
     except OSError as error:
         _log.error("cannot put the damaged record of %s aside: %s", directory, error)
         is_aside = False
     text = f"{RECORD} of this container is damaged ({why}), so it cannot be started again. "
     text += "Copy the files that you need (`shoal cp`), then remove it (`shoal rm`)."
-    if aside := next(iter(sorted(directory.glob(f"{RECORD}{state_files.DAMAGED}*"))), None):
+    if aside := next(iter(sorted(lookup.glob(directory, f"{RECORD}{state_files.DAMAGED}*"))), None):
         text += f" Or repair {aside}, rename it to {RECORD} and restart the daemon."
     elif is_aside:
         _log.error("%s is lost: %s. %s", directory / RECORD, why, _remedy(directory))
@@ -288,7 +299,7 @@ def _without_disk(directory: Path, error: OSError) -> ContainerRecord:
 
 def _salvaged(directory: Path, error: str, *, unread: bool = False) -> ContainerRecord:
     found = record_recovery.SalvagedFiles(
-        records=tuple(_text(path) for path in sorted(directory.glob(f"{RECORD}*"))),
+        records=tuple(_text(path) for path in sorted(lookup.glob(directory, f"{RECORD}*"))),
         config=_text(directory / CONFIG),
         sandbox=_text(directory.parents[1] / "network/sandboxes" / f"{directory.name}.json"),
         created_at=dt.datetime.fromtimestamp(_changed_at(directory), dt.UTC),

@@ -17,7 +17,7 @@ import enum
 from collections.abc import Callable, Collection
 from pathlib import Path
 
-from common.disk import atomic_files
+from common.disk import atomic_files, lookup
 from common.disk.remove_tree import remove_tree
 from worker.runtime import syscalls as sc
 from worker.volumes.directories import DATA
@@ -69,7 +69,7 @@ class SplitVolume:
         With `is_untried`, what is written to the new one is no data until `note_serving`. Unless
         the owners `have_served`, they keep their role only if they do so before the new task.
         """
-        if self._directory.exists() or self._data.is_symlink() or self._data.is_mount():
+        if lookup.exists(self._directory) or lookup.is_symlink(self._data) or self._data.is_mount():
             return
         self.other.mkdir(parents=True)
         self.other.chmod(0o755)
@@ -107,10 +107,10 @@ class SplitVolume:
         return set(self._untried.read_text().split()) if self.is_untried() else set()
 
     def exists(self) -> bool:
-        return self._owners.exists()
+        return lookup.exists(self._owners)
 
     def is_untried(self) -> bool:
-        return self._untried.exists()
+        return lookup.exists(self._untried)
 
     def join(
         self, running: set[str], mounted: Collection[str], *, may_restart: bool = False
@@ -120,9 +120,9 @@ class SplitVolume:
         A program may have read its files at its start. So with `may_restart`, what the old task
         has written is not added to the directory of the new one, which has to stop first.
         """
-        if not self._directory.exists():
+        if not lookup.exists(self._directory):
             return Leftover.NOTHING
-        if self._owners.exists() and self.other.exists():
+        if lookup.exists(self._owners) and lookup.exists(self.other):
             self._put_records_back()
             inode, *owners = self._owners.read_text().split()
             old_runs = not running.isdisjoint(owners)
@@ -180,7 +180,7 @@ class SplitVolume:
             self._remove()
             return
         for child in earlier.iterdir():
-            if child.is_dir() and not child.is_symlink():
+            if lookup.is_dir(child) and not lookup.is_symlink(child):
                 remove_tree(child)
             else:
                 child.unlink()

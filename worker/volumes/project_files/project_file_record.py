@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from common.disk import atomic_files, state_files
+from common.disk import atomic_files, lookup, state_files
 
 FILE_NAME = "project-files.json"
 REMOVAL = "removal"  # as a value of `Entry.pending`
@@ -72,11 +72,11 @@ def write(path: Path, record: Record) -> None:
 
 def note_restore(replaced: Path, restored: Path) -> None:
     """Give a restored volume the record of the one that it replaces. Safe to repeat."""
-    if restored.exists():  # a volume that was set aside comes back
+    if lookup.exists(restored):  # a volume that was set aside comes back
         record = read(restored)
         obeyed = tuple(dict.fromkeys((*record.obeyed, *read(replaced).obeyed)))
         write(restored, msgspec.structs.replace(record, obeyed=obeyed))
-    elif replaced.exists():
+    elif lookup.exists(replaced):
         record = read(replaced)
         entries = {
             path: msgspec.structs.replace(entry, pending="", is_restored=True)
