@@ -219,12 +219,25 @@ def merge(source: Path, target: Path) -> None:
         if path.is_dir() or (path.name in _DIFFERENT and path.parent.suffix == ".dist-info"):
             continue
         place = target / path.relative_to(source)
+        if _is_second_build(place):
+            continue
         if not place.exists():
             place.parent.mkdir(parents=True, exist_ok=True)
             path.rename(place)
         elif place.read_bytes() != path.read_bytes():
             name = path.relative_to(source)
             raise BuildError(f"{name} differs between versions of Python: build a package for each")
+
+
+def _is_second_build(place: Path) -> bool:
+    """Whether it only repeats, for free-threaded Pythons too, a library that all of ours can load.
+
+    Such a wheel also has a bill of materials of its own.
+    """
+    module, is_abi3t, _ = place.name.partition(".abi3t")
+    if is_abi3t:
+        return place.with_name(f"{module}.abi3.so").exists()
+    return place.parent.name == "sboms" and place.exists()
 
 
 def _add_completions(root: Path, source: Path) -> None:
@@ -242,7 +255,7 @@ def _add_man_pages(root: Path, source: Path) -> None:
     _output(sys.executable, "-P", "-m", "package.manual", "man", str(made), PYTHONPATH=str(source))
     for path in made.glob("*/*"):
         place = root / f"usr/share/man/{path.relative_to(made)}.gz"
-        _write(place, gzip.compress(path.read_bytes(), mtime=0))
+        _write(place, gzip.compress(path.read_bytes(), 9, mtime=0))
 
 
 def _add_documents(root: Path, source: Path, committed: int, version: str) -> None:
@@ -254,7 +267,7 @@ def _add_documents(root: Path, source: Path, committed: int, version: str) -> No
         f"shoal ({version}) unstable; urgency=medium\n\n  * CHANGELOG.md says what is new.\n\n"
         f" -- {maintainer}  {formatdate(committed)}\n"
     )
-    _write(directory / "changelog.gz", gzip.compress(entry.encode(), mtime=0))
+    _write(directory / "changelog.gz", gzip.compress(entry.encode(), 9, mtime=0))
     notices = "\n".join(_notices(root / "usr/lib/shoal/site-packages"))
     console = source / _CONSOLE.relative_to(PROJECT) / "LICENSES.txt"
     if console.exists():

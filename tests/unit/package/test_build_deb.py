@@ -84,6 +84,25 @@ def test_the_settings_of_pip_choose_the_index_but_not_the_directory(
     assert not elsewhere.exists()
 
 
+def test_a_second_build_is_left_out_only_if_the_first_fits_all_pythons(tmp_path: Path) -> None:
+    wheels = {
+        "311": ("a.abi3.so", "b.cpython-311.so", "sboms/list.json"),
+        "315": ("a.abi3t-x86_64-linux-gnu.so", "b.abi3t.so", "sboms/list.json"),
+    }
+    for python, names in wheels.items():
+        (tmp_path / python / "sboms").mkdir(parents=True)
+        for name in names:
+            (tmp_path / python / name).write_text(python)
+        merge(tmp_path / python, tmp_path / "all")
+    kept = {path.name: path.read_text() for path in (tmp_path / "all").rglob("*.*")}
+    assert kept == {
+        "a.abi3.so": "311",
+        "b.cpython-311.so": "311",
+        "b.abi3t.so": "315",
+        "list.json": "311",
+    }
+
+
 def test_dependencies_for_several_pythons_are_merged(tmp_path: Path) -> None:
     for python in ("311", "313"):
         directory = tmp_path / python / "cffi"
