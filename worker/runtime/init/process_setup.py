@@ -217,7 +217,8 @@ def set_up_console(process: Process, channel: int, bind: bool) -> None:
         sc.move_mount(tree, sc.AT_FDCWD, "/dev/console")
         os.close(tree)
     with socket.socket(fileno=os.dup(channel)) as peer:
-        socket.send_fds(peer, [b"tty"], [master])
+        # `socket.send_fds` imports a module, which cannot be found in the container's root.
+        peer.sendmsg([b"tty"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", master))])
     os.close(master)
     account = look_up_user(process)
     os.fchown(slave, userns.to_host_id(process.mapping.uids, account.uid), -1)
