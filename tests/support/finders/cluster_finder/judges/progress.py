@@ -6,6 +6,7 @@ from tests.support.finders.cluster_finder.history import Command, History, Spec,
 from tests.support.finders.cluster_finder.judges.expectations import (
     AFTERMATH_S,
     Finding,
+    has_local_data,
     is_all_well,
     is_disturbed,
     is_sound,
@@ -118,7 +119,8 @@ def _of_service(history: History, spec: Spec, end: StepEnd) -> Iterator[Finding]
     # A front serves only as long as its app does.
     working = [run for run in runs if run.serves_at(end.at_s) or run.release == "nginx:1"]
     # Healthy old tasks keep their room, even if their pages are errors.
-    if spec.may_lack_room and suitable_nodes(spec, end) <= {run.machine for run in runs}:
+    has_spare_node = bool(suitable_nodes(spec, end) - {run.machine for run in runs})
+    if spec.may_lack_room and (has_local_data(spec) or not has_spare_node):
         working += [run for run in runs if "500" in run.release and run.release != spec.release]
     possible = possible_replicas(history, spec, end)
     if len(working) < possible:
