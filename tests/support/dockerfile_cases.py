@@ -4,7 +4,6 @@
 differences. tests/data/dockerfiles/README.md describes the Dockerfiles and the stored images.
 """
 
-import gzip
 import io
 import json
 import os
@@ -13,6 +12,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+import zlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -66,6 +66,11 @@ def options(name: str) -> list[str]:
     return found[1].split() if found else []
 
 
+def _compressed_archive() -> bytes:
+    """The records have these very bytes. Those of `gzip` differ between versions of Python."""
+    return zlib.compress(_archive(), 9, wbits=31)
+
+
 def _archive() -> bytes:
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w") as tar:
@@ -88,7 +93,7 @@ def write_context(directory: Path) -> None:
         (directory / name).write_text(text)
     (directory / "empty").mkdir()
     (directory / "plain.tar").write_bytes(_archive())
-    (directory / "archive.tar.gz").write_bytes(gzip.compress(_archive(), mtime=0))
+    (directory / "archive.tar.gz").write_bytes(_compressed_archive())
     for name, target in _LINKS.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).symlink_to(target)
@@ -120,7 +125,7 @@ def write_servers(directory: Path) -> None:
     files = {
         "foo": b"foo",
         "file.txt": b"web file\n",
-        "archive.tar.gz": gzip.compress(_archive(), mtime=0),
+        "archive.tar.gz": _compressed_archive(),
     }
     for name, data in files.items():
         (web / name).write_bytes(data)

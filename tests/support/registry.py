@@ -186,6 +186,7 @@ def _wait(registry: Registry, process: "subprocess.Popen[bytes]", log: Path) -> 
         try:
             registry.request("GET", "/v2/").close()
         except urllib.error.HTTPError as error:
+            error.close()
             if error.code == 401:
                 return
             raise

@@ -29,7 +29,7 @@ class Scope(contextlib.ExitStack):
         return task
 
     def adopt(self, writer: asyncio.StreamWriter) -> None:
-        self.callback(writer.transport.abort)
+        self.callback(lambda: writer.transport.abort())  # a lost writer would close it
         for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
             writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, option, _BUFFER_BYTES)
 
