@@ -116,7 +116,7 @@ def _of_cancelled(history: History, command: Command) -> Iterator[Finding]:
         is_over = not end.is_deploying and spec.status not in ("updating", "rollback_started")
         if has_worked(history, service, release, end.at_s) or not is_over:
             continue
-        if rolls_back and _has_lacked_room(history, service, release):
+        if is_sound(spec) and _has_lacked_room(history, service, release):
             continue  # it has failed by itself
         is_left_broken = spec.release == release and not is_sound(spec)
         if is_good and is_accepted and is_sound(spec):
