@@ -114,8 +114,7 @@ def on_one_core(measure: Measure, old: Path, turns: int) -> list[Comparison]:
 
 def _turn(measure: Measure, old: Path) -> list[Figures]:
     # Each version needs a process, because the kernel adds up the CPU time of a process's children.
-    forking = multiprocessing.get_context("fork")
-    with forking.Manager() as shared, ProcessPoolExecutor(2, forking) as processes:
+    with multiprocessing.Manager() as shared, ProcessPoolExecutor(2) as processes:
         both = shared.Barrier(2)
         sides = [processes.submit(_side, measure, code, both) for code in (old, release.PRESENT)]
     for side in sides:
