@@ -117,10 +117,11 @@ def machine_authorities() -> str | None:
     """
     paths = ssl.get_default_verify_paths()
     is_chosen = paths.openssl_cafile_env in os.environ or paths.openssl_capath_env in os.environ
-    is_own = paths.openssl_cafile.startswith(f"{os.path.realpath(sys.base_prefix)}/ssl/")
+    directory = os.path.realpath(os.path.dirname(paths.openssl_cafile))
+    is_own = directory == os.path.realpath(f"{sys.base_prefix}/ssl")
     if is_chosen or not is_own:
         return None
-    return next(filter(os.path.exists, AUTHORITY_FILES), None)
+    return next((at for at in AUTHORITY_FILES if os.path.isfile(at) and os.path.getsize(at)), None)
 
 
 def internet_client_context(authorities: str = "") -> ssl.SSLContext:

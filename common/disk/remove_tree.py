@@ -16,9 +16,10 @@ def remove_tree(directory: Path) -> None:
     Containers can nest more directories than `shutil.rmtree` copes with: for each level, it keeps a
     descriptor and the whole path.
     """
-    if not _is_deep(directory):
-        shutil.rmtree(directory, ignore_errors=True)
-        return
+    with contextlib.suppress(RecursionError):  # it may have grown meanwhile
+        if not _is_deep(directory):
+            shutil.rmtree(directory, ignore_errors=True)
+            return
     with contextlib.suppress(OSError):
         subprocess.run(["rm", "-rf", "--", directory], check=False, stderr=subprocess.DEVNULL)
 

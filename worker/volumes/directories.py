@@ -73,9 +73,7 @@ class VolumeDirectories:
             elif _INCOMING.match(directory.name):
                 # Keep a complete copy until the leader decides about it. It may be the volume's
                 # only copy. Its record can be restored from the copy of the record.
-                if not any(
-                    lookup.exists(directory / f"{RECORD}{end}") for end in ("", state_files.COPY)
-                ):
+                if not _may_have_record(directory):
                     delete_unused(directory)
             elif volume := self._load(directory, is_used):
                 found[volume.name] = volume
@@ -293,6 +291,14 @@ def _create(directory: Path) -> None:
     except OSError:
         remove_tree(new)
         raise
+
+
+def _may_have_record(directory: Path) -> bool:
+    try:
+        return any(lookup.exists(directory / f"{RECORD}{end}") for end in ("", state_files.COPY))
+    except OSError as error:
+        _log.error("cannot read %s, so it is kept: %s", directory, error)
+        return True
 
 
 def _read(directory: Path) -> Volume:

@@ -260,7 +260,7 @@ def _rebuild(directory: Path, why: str) -> ContainerRecord:
         is_aside = False
     text = f"{RECORD} of this container is damaged ({why}), so it cannot be started again. "
     text += "Copy the files that you need (`shoal cp`), then remove it (`shoal rm`)."
-    if aside := next(iter(sorted(lookup.glob(directory, f"{RECORD}{state_files.DAMAGED}*"))), None):
+    if aside := next(iter(_remains(directory, f"{RECORD}{state_files.DAMAGED}*")), None):
         text += f" Or repair {aside}, rename it to {RECORD} and restart the daemon."
     elif is_aside:
         _log.error("%s is lost: %s. %s", directory / RECORD, why, _remedy(directory))
@@ -299,7 +299,7 @@ def _without_disk(directory: Path, error: OSError) -> ContainerRecord:
 
 def _salvaged(directory: Path, error: str, *, unread: bool = False) -> ContainerRecord:
     found = record_recovery.SalvagedFiles(
-        records=tuple(_text(path) for path in sorted(lookup.glob(directory, f"{RECORD}*"))),
+        records=tuple(_text(path) for path in _remains(directory, f"{RECORD}*")),
         config=_text(directory / CONFIG),
         sandbox=_text(directory.parents[1] / "network/sandboxes" / f"{directory.name}.json"),
         created_at=dt.datetime.fromtimestamp(_changed_at(directory), dt.UTC),
@@ -307,6 +307,14 @@ def _salvaged(directory: Path, error: str, *, unread: bool = False) -> Container
     return record_recovery.salvage_record(
         directory.name, found, RecordCorruption(error=error, unread=unread)
     )
+
+
+def _remains(directory: Path, pattern: str) -> list[Path]:
+    """Return the files of a damaged container. If none can be listed, the daemon starts without."""
+    try:
+        return sorted(lookup.glob(directory, pattern))
+    except OSError:
+        return []
 
 
 def _read_state(directory: Path) -> ContainerState:

@@ -56,10 +56,11 @@ def test_the_machines_authorities_replace_those_of_conda(
     tmp_path, monkeypatch, default, variable, takes_machines
 ):
     made = Authority().issue(tmp_path / "made", "x")
+    (empty := tmp_path / "empty.pem").touch()
     paths = ssl.get_default_verify_paths()._replace(openssl_cafile=str(tmp_path / default))
     monkeypatch.setattr(ssl, "get_default_verify_paths", lambda: paths)
     monkeypatch.setattr(sys, "base_prefix", str(tmp_path / "conda"))
-    monkeypatch.setattr(tls, "AUTHORITY_FILES", ("/missing", str(made / "ca.pem")))
+    monkeypatch.setattr(tls, "AUTHORITY_FILES", ("/missing", str(empty), str(made / "ca.pem")))
     for name in ("SSL_CERT_FILE", "SSL_CERT_DIR"):
         monkeypatch.delenv(name, raising=False)
     if variable:

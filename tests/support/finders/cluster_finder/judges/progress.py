@@ -118,7 +118,7 @@ def _of_service(history: History, spec: Spec, end: StepEnd) -> Iterator[Finding]
         return
     # A front serves only as long as its app does.
     working = [run for run in runs if run.serves_at(end.at_s) or run.release == "nginx:1"]
-    # Healthy old tasks keep their room, even if their pages are errors.
+    # Healthy old tasks keep their room, even if their pages are errors. Data ties it to their node.
     has_spare_node = bool(suitable_nodes(spec, end) - {run.machine for run in runs})
     if spec.may_lack_room and (has_local_data(spec) or not has_spare_node):
         working += [run for run in runs if "500" in run.release and run.release != spec.release]

@@ -142,6 +142,24 @@ def test_a_record_is_not_overwritten_after_a_read_error(store, number, monkeypat
     assert load_container(store) == (CONTAINER, ENDED)
 
 
+@pytest.mark.parametrize("number", [errno.EIO, errno.EACCES])
+def test_a_container_whose_directory_cannot_be_read_is_kept(store, number, monkeypatch):
+    def failing(work):
+        def call(path, *more):
+            if Path(path).is_relative_to(store.directory(ID)):
+                raise OSError(number, os.strerror(number), str(path))
+            return work(path, *more)
+
+        return call
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "read_bytes", failing(Path.read_bytes))
+        patch.setattr(os, "listdir", failing(os.listdir))
+        record, _ = load_container(store)
+    assert os.strerror(number) in record.damage.error
+    assert load_container(store) == (CONTAINER, ENDED)
+
+
 def test_a_damaged_record_that_cannot_be_renamed_is_not_overwritten(store, monkeypatch):
     directory = store.directory(ID)
     for name in (RECORD, COPY):
