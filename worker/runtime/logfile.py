@@ -6,6 +6,7 @@ not for each line; readers of the log find the lines. A piece is split into seve
 it is larger than the maximum size of a log file.
 
 The files are called NAME, NAME.1 (older), NAME.2 and so on. A frame is never split between files.
+A line can be, so each frame says whether it continues one; up to 0.8.0, that byte is always 0.
 The numbered files may be compressed with gzip, under the same name.
 """
 
@@ -22,11 +23,13 @@ from common.disk.reserve import reserve_of
 
 STDOUT, STDERR = 1, 2
 NAME = "container.log"
-_HEADER = struct.Struct("<QIHBx")  # header of a frame: time, length, mark, stream
+_HEADER = struct.Struct("<QIHB?")  # header of a frame: time, length, mark, stream, continues_line
 _MARK = 0x534C
 HEADER_SIZE = _HEADER.size
 _LARGEST = 1 << 20
-_SIGNS = re.compile(rb"LS[\x01\x02]\0")  # the end of a frame's header: mark and stream
+_SIGNS = re.compile(rb"LS[\x01\x02][\0\x01]")  # the end of a frame's header, from the mark on
+# Docker stores a longer line in parts, and shows those that a rotation has left.
+_LONG_LINE = 1 << 14
 _PAGE = 1 << 12  # if the disk cannot read a file at an offset, go on at the next multiple of this
 _CHUNK = 1 << 16  # after a damaged place, search for the next frame in steps of this many bytes
 # The shim process reads at most 64 KiB at once. So frames that follow each other without a gap
@@ -46,12 +49,16 @@ Read = Callable[[int, int], bytes]
 
 
 class Frame(NamedTuple):
-    """A piece of a container's output. `end` is the offset in the file at which the frame ends."""
+    """A piece of a container's output. `end` is the offset in the file at which the frame ends.
+
+    `continues_line`: its first line has begun in an earlier frame, less than 16 KiB before.
+    """
 
     time_ns: int
     stream: int
     data: bytes
     end: int
+    continues_line: bool = False
 
     @property
     def start_offset(self) -> int:
@@ -81,6 +88,7 @@ class LogWriter:
         self._fd = -1
         self._written: tuple[int, ...] = ()  # times of the frames that a failed `write` has written
         self._unchecked = 0  # bytes written since the disk was last seen to have room
+        self._line_lengths = {STDOUT: 0, STDERR: 0}  # bytes since each stream's last line break
         try:
             self._open()
         except OSError:
@@ -117,12 +125,14 @@ class LogWriter:
         size = self._size()
         if self._max_size and size and size + len(data) > self._max_size:
             self._rotate()
-        header = _HEADER.pack(time_ns, len(data), _MARK, stream)
+        begun = self._line_lengths[stream]
+        header = _HEADER.pack(time_ns, len(data), _MARK, stream, 0 < begun < _LONG_LINE)
         written = os.writev(self._fd, (header, data))
         if written != len(header) + len(data):
             os.ftruncate(self._fd, max(os.fstat(self._fd).st_size - written, 0))
             raise OSError(errno.ENOSPC, "the disk is full")
         self._unchecked += written
+        self._line_lengths[stream] = _line_length(begun, data)
 
     def _size(self) -> int:
         """Return the size of the newest file, and create the file if there is none.
@@ -155,6 +165,14 @@ class LogWriter:
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1  # another file may soon get this descriptor's number
+
+
+def _line_length(before: int, data: bytes | memoryview) -> int:
+    """Return the length of the unfinished line after `data`; `before` is its length before."""
+    if data[-1:] == b"\n":  # the usual case needs no copy
+        return 0
+    _, line_break, rest = bytes(data).rpartition(b"\n")
+    return len(rest) if line_break else before + len(rest)
 
 
 def _split(
@@ -243,13 +261,13 @@ def read_frame(read: Read, offset: int) -> Frame | None:
     header = read(HEADER_SIZE, offset)
     if len(header) < HEADER_SIZE:
         return None
-    time_ns, length, mark, stream = _HEADER.unpack(header)
+    time_ns, length, mark, stream, continues_line = _HEADER.unpack(header)
     if mark != _MARK or length > _LARGEST:
         return None
     data = read(length, offset + HEADER_SIZE)
     if len(data) < length:
         return None
-    return Frame(time_ns, stream, data, offset + HEADER_SIZE + length)
+    return Frame(time_ns, stream, data, offset + HEADER_SIZE + length, continues_line)
 
 
 def next_frame(read: Read, offset: int) -> Frame | None:
@@ -257,7 +275,7 @@ def next_frame(read: Read, offset: int) -> Frame | None:
     frame = read_frame(read, offset)
     if frame is not None or len(header := read(HEADER_SIZE, offset)) < HEADER_SIZE:
         return frame
-    time_ns, length, mark, _ = _HEADER.unpack(header)
+    time_ns, length, mark, _, _ = _HEADER.unpack(header)
     # The frame may be incomplete, and its output may be a copy of a log. Such frames are older.
     earliest = time_ns if mark == _MARK and length <= _LARGEST else 0
     later = next((one for one in _search(read, offset) if one.time_ns >= earliest), None)
@@ -303,14 +321,15 @@ def repair_last_frame(path: str, again: Collection[int] = ()) -> int:
         if not torn or end + len(torn) != os.fstat(fd).st_size:
             return time_ns
         data = torn[HEADER_SIZE:].rstrip(b"\0")  # zeros at the end were never written
-        own_time, mark, stream = _head(torn)
+        header = torn[:HEADER_SIZE].ljust(HEADER_SIZE, b"\0")
+        own_time, _, mark, stream, continues_line = _HEADER.unpack(header)
         if mark != _MARK:
             own_time = time_ns
         if not data or own_time in again:
             os.ftruncate(fd, end)
             return time_ns
         stream = stream if stream in (STDOUT, STDERR) else STDOUT
-        os.pwrite(fd, _HEADER.pack(own_time, len(data), _MARK, stream), end)
+        os.pwrite(fd, _HEADER.pack(own_time, len(data), _MARK, stream, continues_line), end)
         os.ftruncate(fd, end + HEADER_SIZE + len(data))
         return own_time
     finally:
@@ -343,12 +362,3 @@ def _last_frame(fd: int) -> Frame | None:
         span *= 16  # the end of the file is damaged
     last = collections.deque(iter_frames(fd), maxlen=1)
     return last[0] if last else None
-
-
-def _head(torn: bytes) -> tuple[int, int, int]:
-    """Return the time, the mark and the stream from the header of an incomplete frame.
-
-    The mark should be `_MARK`. Parts that are missing are 0.
-    """
-    time_ns, _, mark, stream = _HEADER.unpack(torn[:HEADER_SIZE].ljust(HEADER_SIZE, b"\0"))
-    return time_ns, mark, stream
