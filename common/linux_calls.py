@@ -1,4 +1,4 @@
-"""Makes the system calls that a Python lacks if it was built for old kernels, as conda's is.
+"""ctypes wrappers for system calls that Python lacks if built for old kernels, as conda's is.
 
 They come from the machine's C library, and raise OSError as those of `os` and `signal` do. The shim
 imports this module, so it uses only small parts of the standard library.
@@ -18,12 +18,12 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def memfd_create(name: str, flags: int = MFD_CLOEXEC) -> int:
-    """Return a descriptor of a new file in memory."""
+    """Return the descriptor of a new memfd."""
     return _check(_libc.memfd_create(os.fsencode(name), flags))
 
 
 def pidfd_open(pid: int) -> int:
-    """Return a descriptor for a process. Raises ProcessLookupError if it is gone.
+    """Return a pidfd for `pid`. Raises ProcessLookupError if the process is gone.
 
     The id of a process that has ended stays in use while its session or group has members, and a
     thread may get it later. Depending on its version, the kernel then gives EINVAL or ENOENT.
@@ -52,7 +52,7 @@ def copy_file_range(source: int, target: int, count: int, source_at: int, target
 
 
 def _call(number: int, *arguments: int) -> int:
-    """Numbers are passed with 64 bits; the default of ctypes is 32."""
+    """Make a system call. Pass the arguments as longs, since ctypes defaults to int."""
     return _check(_libc.syscall(*map(ctypes.c_long, (number, *arguments))))
 
 

@@ -56,11 +56,11 @@ class _NewOrder(messages.NewOrder):
 
 
 class _Adapter(HTTPAdapter):
-    """Leaves out the stricter checks of Python 3.13, as `internet_client_context` does."""
+    """Turns off Python 3.13's VERIFY_X509_STRICT, as `internet_client_context` does."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # it gets its roots with each request
+        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # requests loads the CA certificates
         self._tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         self._tls.hostname_checks_common_name = False
 

@@ -378,7 +378,7 @@ def json_header(request: web.Request, name: str, kind: type[T]) -> T | None:
     """
     text = request.headers.get(name, "")
     try:
-        standard = text.replace("-", "+").replace("_", "/")  # clients use both alphabets
+        standard = text.replace("-", "+").replace("_", "/")  # clients also send URL-safe base64
         raw = base64.b64decode(standard + "=" * (-len(text) % 4))
         data = _cleaned(msgspec.json.decode(raw or b"null"), kind)
         return None if data is None else msgspec.convert(data, kind)

@@ -217,7 +217,7 @@ def set_up_console(process: Process, channel: int, bind: bool) -> None:
         sc.move_mount(tree, sc.AT_FDCWD, "/dev/console")
         os.close(tree)
     with socket.socket(fileno=os.dup(channel)) as peer:
-        # `socket.send_fds` imports a module, which cannot be found in the container's root.
+        # `socket.send_fds` imports `array` lazily, which fails after pivot_root.
         peer.sendmsg([b"tty"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", master))])
     os.close(master)
     account = look_up_user(process)
