@@ -19,6 +19,7 @@ import signal
 signal.pidfd_send_signal = pidfd_send_signal
 for name in ("MFD_CLOEXEC", "P_PIDFD", "copy_file_range", "memfd_create", "pidfd_open"):
     setattr(os, name, globals()[name])
+os.pidfd_open = lambda pid, flags=0: pidfd_open(pid)  # asyncio passes flags
 """
 
 
