@@ -30,6 +30,9 @@ T = TypeVar("T")
 
 # Commas and opening brackets in the JSON of a role below admin. Each value takes time and memory.
 VALUES_MAX = 100_000
+# Of objects and lists in JSON. The decoder's own limit depends on Python's version.
+_LEVELS_MAX = 100
+_TOO_DEEP = f"is nested too deeply; send at most {_LEVELS_MAX} levels of JSON"
 _NOTHING: tuple[object, ...] = (None, False, 0, -1, "", "default")
 # Fields that describe a container's existing connection to a network. Tools that copy a container
 # send these fields, too.
@@ -94,7 +97,7 @@ def _decoded(raw: bytes) -> object:
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise Invalid(f"the request's body is not JSON: {error}") from error
     except RecursionError as error:
-        raise Invalid("the request's body is nested too deeply") from error
+        raise Invalid(f"the request's body {_TOO_DEEP}") from error
 
 
 def _made(data: object, kind: type[T]) -> T:
@@ -110,11 +113,14 @@ def _made(data: object, kind: type[T]) -> T:
     return value
 
 
-def _cleaned(data: object, kind: Any, path: str = "") -> object:
+def _cleaned(data: object, kind: Any, path: str = "", level: int = 1) -> object:
     """Return `data` without null fields, and with the right upper and lower case in field names.
 
-    Go accepts field names in any case. Raises Invalid for integers outside of Go's int64.
+    Go accepts field names in any case. Raises Invalid for integers outside of Go's int64, and for
+    too many levels.
     """
+    if level > _LEVELS_MAX and isinstance(data, dict | list):
+        raise Invalid(f"{path[:40]}… {_TOO_DEEP}")
     if isinstance(data, dict):
         fields, others = _members(kind)
         cleaned = {}
@@ -123,14 +129,17 @@ def _cleaned(data: object, kind: Any, path: str = "") -> object:
             if value is None and key.lower() not in fields:
                 value = _nothing(others)
             if value is not None:
-                cleaned[name] = _cleaned(value, inner, f"{path}.{key}" if path else key)
+                cleaned[name] = _cleaned(value, inner, f"{path}.{key}" if path else key, level + 1)
         if kind is Mount and not cleaned.get("Type"):
             # Docker Swarm then binds a path. It refuses a name, which Shoal takes as a volume.
             cleaned["Type"] = "bind" if str(cleaned.get("Source")).startswith("/") else "volume"
         return cleaned
     if isinstance(data, list):
         inner = _items(kind)
-        return [_cleaned(value, inner, f"{path}[{place}]") for place, value in enumerate(data)]
+        return [
+            _cleaned(value, inner, f"{path}[{place}]", level + 1)
+            for place, value in enumerate(data)
+        ]
     if isinstance(data, int) and not -(2**63) <= data < 2**63:
         raise Invalid(f"{path or 'the body'} = {str(data)[:40]} is out of range")
     return data

@@ -100,6 +100,19 @@ def test_request_bodies_that_are_not_json_are_refused(raw: bytes, words: str) ->
         parse_json(raw, ServiceSpec)
 
 
+def nested_in_an_unknown_field(levels: int, brackets: tuple[bytes, bytes]) -> bytes:
+    opening, closing = brackets
+    return b'{"Name": "web", "X": %b0%b}' % (opening * (levels - 1), closing * (levels - 1))
+
+
+@pytest.mark.parametrize("brackets", [(b"[", b"]"), (b'{"a":', b"}")])
+@pytest.mark.parametrize("levels", [101, 600, 20_000, 500_000])
+def test_a_body_has_at_most_100_levels(levels: int, brackets: tuple[bytes, bytes]) -> None:
+    assert parse_json(nested_in_an_unknown_field(100, brackets), ServiceSpec).name == "web"
+    with pytest.raises(Invalid, match="nested too deeply; send at most 100 levels"):
+        parse_json(nested_in_an_unknown_field(levels, brackets), ServiceSpec)
+
+
 @pytest.mark.parametrize("number", [2**63, -(2**63) - 1, 10**30, 10**400])
 def test_numbers_that_need_more_than_64_bits_are_refused(number: int) -> None:
     limits = {"TaskTemplate": {"Resources": {"Limits": {"MemoryBytes": number}}}}
