@@ -2,9 +2,17 @@
 
 import pytest
 
+from manager.api import stack_variables
 from manager.deployments import partial_rollbacks, pinned_versions
 from manager.dispatcher.liveness import liveness
-from manager.orchestrator import dependencies, orchestrator, reconcile_state, replicated, stop_gate
+from manager.orchestrator import (
+    dependencies,
+    orchestrator,
+    reconcile_state,
+    replicated,
+    stop_gate,
+    update_steps,
+)
 from tests.support.cluster.command import Result
 from tests.support.finders.cluster_finder import kept
 from tests.support.finders.cluster_finder.__main__ import main
@@ -70,6 +78,24 @@ shoal service create --name web --update-order {} --label shoal.route=web.exampl
 shoal service update --image web:2-500 web
 shoal service update --update-failure-action rollback --image web:3-crashes web
 """
+# The role may not use the bind mount, so it can change only api.
+BEYOND_THE_ROLE = """machines m1
+file compose.yaml
+    services:
+      web: {{image: web:1, environment: {{KEY: $KEY}}, volumes: ["/mnt/shared:/data"]}}
+      api: {{image: api:1}}
+put .env: KEY=first
+shoal stack deploy shop
+set compose.yaml: services.api.image = api:2
+{}
+shoal stack env set shop KEY=second
+"""
+BY_ROLE = "as ci: shoal stack deploy shop api\n"
+FIX_OF_ERRORS = """machines m1 w1
+shoal service create --name web --publish 8080:80 --update-order start-first --replicas-max-per-node 1 {}
+shoal service update --detach {} web
+"""  # noqa: E501
+UPLOADS = "type=volume,src=uploads,dst=/data"
 
 
 def return_to_any_spec(patch):
@@ -119,6 +145,14 @@ def go_back_only_to_successes(patch):
 
 def await_migrations_in_restarts(patch):
     patch.setattr(dependencies, "_has_passed", lambda *_: False)
+
+
+def limit_each_stored_file(patch):
+    patch.setattr(stack_variables, "_file_limits", lambda view, name, inputs: (name,))
+
+
+def replace_no_task(patch):
+    patch.setattr(update_steps, "_replace_next", lambda *_: update_steps.NO_CAUSE)
 
 
 def kept_text(name):
@@ -176,6 +210,22 @@ PLANTED = [
     (SILENT_NODE, overlook_silence, {outages.LATE}),
     (LAST_NODE, make_room_with_the_last_replica, {outages.LATE}),
     (NO_SPARE_NODE, overlook_a_lack_of_room, {f"{progress.WAKE_UP}: Orchestrator"}),
+    *(
+        (BEYOND_THE_ROLE.format(steps), limit_each_stored_file, {progress.FAILS})
+        for steps in (
+            "as ci: shoal stack restart shop api",
+            "set compose.yaml: services.web.image = web:2\nas ci: shoal stack deploy shop",
+            BY_ROLE + "shoal stack deploy shop",
+        )
+    ),
+    *(
+        (text, replace_no_task, {progress.MISSING})
+        for text in (
+            FIX_OF_ERRORS.format("web:1-500", f"--image web:2 --mount-add {UPLOADS}"),
+            FIX_OF_ERRORS.format("wiki:1-500", "--image wiki:2"),
+            kept_text("errors-keep-their-room-at-the-home").replace("wiki:1-500", "web:1-500"),
+        )
+    ),
 ]
 
 
@@ -199,6 +249,33 @@ def test_a_seed_shows_only_known_faults(seed):
 
 def test_error_pages_that_have_had_the_visitors_are_a_way_back():
     assert kinds_in(parse(ERROR_PAGES.format("stop-first"))) == set()
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        BY_ROLE + "shoal stack deploy shop web",
+        "set compose.yaml: services.api.image = api:2-crashes\n"
+        + BY_ROLE
+        + "set compose.yaml: services.api.image = api:3\nshoal stack deploy shop api",
+        BY_ROLE + "set compose.yaml: services.api.image = api:3\nshoal stack deploy shop\n"
+        "shoal stack rollback shop",
+        BY_ROLE + "set compose.yaml: services.api.image = api:3-crashes\n"
+        "shoal stack deploy --detach --rollback-on-failure shop\nwait 60s",
+    ],
+    ids=["partly-replaced", "failed", "rolled-back-to", "returned-to-after-a-failure"],
+)
+def test_a_file_of_the_role_excuses_a_refused_env_set(steps):
+    history = record(parse(BEYOND_THE_ROLE.format(steps)))
+    assert "so its limits apply" in history.commands[-1].output
+    assert list(progress.findings(history)) == []
+
+
+def test_error_pages_keep_their_room_beside_a_named_volume():
+    text = FIX_OF_ERRORS.format(f"--mount {UPLOADS} web:1-500", "--image web:2")
+    history = record(parse(text))
+    assert [run.release for run in history.runs] == ["web:1-500"]
+    assert list(progress.findings(history)) == []
 
 
 def test_commands_overlap_and_each_has_its_own_output():

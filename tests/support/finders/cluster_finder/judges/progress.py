@@ -1,12 +1,19 @@
 """Each wait names what ends it. When the faults are over, the asked state is reached."""
 
+import re
 from collections.abc import Iterator
 
-from tests.support.finders.cluster_finder.history import Command, History, Spec, StepEnd, listed
+from tests.support.finders.cluster_finder.history import (
+    Command,
+    History,
+    Run,
+    Spec,
+    StepEnd,
+    listed,
+)
 from tests.support.finders.cluster_finder.judges.expectations import (
     AFTERMATH_S,
     Finding,
-    has_local_data,
     is_all_well,
     is_disturbed,
     is_sound,
@@ -16,6 +23,7 @@ from tests.support.finders.cluster_finder.judges.expectations import (
     suitable_nodes,
 )
 from tests.support.finders.cluster_finder.requests import Request
+from tests.support.finders.cluster_finder.shapes import STACK
 from tests.support.scenarios.player import INTERRUPTED, PATIENCE_S
 
 MISSING = "progress: a service with a good release lacks replicas"
@@ -32,6 +40,7 @@ _ALWAYS_POSSIBLE = (
     *(f"service {verb}" for verb in ("update", "scale", "refresh")),
     *(f"node {verb}" for verb in ("activate", "update")),
 )
+_STORING = ("stack deploy", "stack env set", "stack env unset", "stack rollback")
 _CALM_S = 150  # of a command's time, so much has to be without faults and other commands
 
 
@@ -67,8 +76,7 @@ def _has_to_succeed(history: History, command: Command) -> bool:
     if "ci has stored it" in command.output:
         return False  # it would replace another user's value; the project finder judges that
     if request.command == "stack env set" and "so its limits apply" in command.output:
-        # It has only the rights of the stored file's author.
-        return not any(one.is_restricted for one in history.commands_within(0, command.began_s))
+        return not _may_have_file_of_role(history, command.began_s)  # it has its author's rights
     if any(history.spec(service, before.at_s) is None for service in request.releases):
         return False  # nothing shows yet whether that service fits
     if _awaits_failed_migration(history, command):
@@ -81,6 +89,34 @@ def _has_to_succeed(history: History, command: Command) -> bool:
         is_limited |= any(spec.has_volume or spec.replicas is None for spec in named)
     has_nodes = all(suitable_nodes(spec, before) for spec in named)
     return bool(named) and is_good and has_nodes and not is_limited and is_all_well(history, before)
+
+
+def _may_have_file_of_role(history: History, at_s: float) -> bool:
+    """Whether the role may have stored the compose file, and no admin has replaced it for good."""
+    earlier = history.commands_within(0, at_s)
+    stores = [one for one in earlier if one.is_restricted and _may_store_file(history, one)]
+    replaced_s = max((one.began_s for one in earlier if _replaces_file(one)), default=0)
+    since = history.commands_within(replaced_s, at_s)
+    return bool(stores) and any(one in stores or _may_go_back(one) for one in since)
+
+
+def _may_store_file(history: History, command: Command) -> bool:
+    """A deployment that fails stores it too, but one that is refused gets no number."""
+    has_number = re.search(r"[Dd]eployment \d", command.output)
+    is_unclear = is_disturbed(history, command.began_s, command.ended_s)
+    is_refused = command.exit_code == 1 and not has_number and not is_unclear
+    return command.request.command in _STORING and not is_refused
+
+
+def _replaces_file(command: Command) -> bool:
+    """Whether an admin has surely deployed the whole stack from a checkout."""
+    is_whole = command.request.command == "stack deploy" and bool(command.request.stack)
+    return is_whole and command.has_waited and not command.is_restricted
+
+
+def _may_go_back(command: Command) -> bool:
+    may_undo = "--rollback-on-failure" in command.request.options and not command.has_waited
+    return may_undo or command.request.command == "stack rollback"
 
 
 def _awaits_failed_migration(history: History, command: Command) -> bool:
@@ -120,8 +156,11 @@ def _of_service(history: History, spec: Spec, end: StepEnd) -> Iterator[Finding]
     working = [run for run in runs if run.serves_at(end.at_s) or run.release == "nginx:1"]
     # Healthy old tasks keep their room, even if their pages are errors. Data ties it to their node.
     has_spare_node = bool(suitable_nodes(spec, end) - {run.machine for run in runs})
-    if spec.may_lack_room and (has_local_data(spec) or not has_spare_node):
-        working += [run for run in runs if "500" in run.release and run.release != spec.release]
+    if spec.may_lack_room:
+        old = [run for run in runs if "500" in run.release and run.release != spec.release]
+        working += [
+            run for run in old if not has_spare_node or _hands_on_volume(history, run, spec)
+        ]
     possible = possible_replicas(history, spec, end)
     if len(working) < possible:
         text = f"{len(working)} of {possible} replicas of {spec.service} serve"
@@ -132,6 +171,14 @@ def _of_service(history: History, spec: Spec, end: StepEnd) -> Iterator[Finding]
         if (is_stuck or is_behind) and not _may_wait_for_room(history, spec, end):
             text = f"{spec.service} has {spec.release}, and its update is {spec.status or 'none'}"
             yield Finding(UNFINISHED, end.at_s, f"{text}: {spec.message}")
+
+
+def _hands_on_volume(history: History, run: Run, spec: Spec) -> bool:
+    """Whether a task of `spec` needs a volume that `run` has. Only a stack keeps an image's."""
+    earlier = (one for one in history.specs_of(run.service) if one.release == run.release)
+    has_named = any(set(one.volumes) & set(spec.volumes) for one in earlier)
+    has_anonymous = run.release.startswith("wiki:") and spec.release.startswith("wiki:")
+    return has_named or (has_anonymous and spec.service.startswith(f"{STACK}_"))
 
 
 def _may_wait_for_room(history: History, spec: Spec, end: StepEnd) -> bool:
