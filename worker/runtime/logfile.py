@@ -3,10 +3,9 @@
 A log is a series of frames: time, stream, length, and the output. The shim (the process that
 starts containers and outlives the daemon) writes a frame for each piece of output that it reads,
 not for each line; readers of the log find the lines. A piece is split into several frames only if
-it is larger than the maximum size of a log file.
+it is larger than the maximum size of a log file, or to finish a line before a rotation.
 
 The files are called NAME, NAME.1 (older), NAME.2 and so on. A frame is never split between files.
-A line can be, so each frame says whether it continues one; up to 0.8.0, that byte is always 0.
 The numbered files may be compressed with gzip, under the same name.
 """
 
@@ -23,19 +22,19 @@ from common.disk.reserve import reserve_of
 
 STDOUT, STDERR = 1, 2
 NAME = "container.log"
-_HEADER = struct.Struct("<QIHB?")  # header of a frame: time, length, mark, stream, continues_line
+_HEADER = struct.Struct("<QIHBx")  # header of a frame: time, length, mark, stream
 _MARK = 0x534C
 HEADER_SIZE = _HEADER.size
 _LARGEST = 1 << 20
-_SIGNS = re.compile(rb"LS[\x01\x02][\0\x01]")  # the end of a frame's header, from the mark on
-# Docker stores a longer line in parts, and shows those that a rotation has left.
-_LONG_LINE = 1 << 14
+_SIGNS = re.compile(rb"LS[\x01\x02]\0")  # the end of a frame's header: mark and stream
 _PAGE = 1 << 12  # if the disk cannot read a file at an offset, go on at the next multiple of this
 _CHUNK = 1 << 16  # after a damaged place, search for the next frame in steps of this many bytes
 # The shim process reads at most 64 KiB at once. So frames that follow each other without a gap
 # for more than this many bytes are no output that only looks like frames.
 _SPAN = (1 << 16) + HEADER_SIZE
 _LEAST = 1 << 12  # output of up to this many bytes is never split, even if `max_size` is smaller
+# A rotation waits for the end of a line of up to this size. Docker splits longer ones, too.
+_LINE_MAX = 1 << 14
 # Search for the last frame in this many bytes at the end of a file. When the shim process starts,
 # it has no time to read the whole files of all containers.
 _TAIL = 1 << 18
@@ -46,19 +45,16 @@ _UNCHECKED = 1 << 16
 _GZIP = bytes((0x1F, 0x8B, 8, 0, 0, 0, 0, 0))
 # Function that reads a file: (size, offset) -> data, which is shorter at the end of the file.
 Read = Callable[[int, int], bytes]
+_Pieces = list[tuple[int, bytes | memoryview]]  # the time and the data of each frame
 
 
 class Frame(NamedTuple):
-    """A piece of a container's output. `end` is the offset in the file at which the frame ends.
-
-    `continues_line`: its first line has begun in an earlier frame, less than 16 KiB before.
-    """
+    """A piece of a container's output. `end` is the offset in the file at which the frame ends."""
 
     time_ns: int
     stream: int
     data: bytes
     end: int
-    continues_line: bool = False
 
     @property
     def start_offset(self) -> int:
@@ -115,24 +111,32 @@ class LogWriter:
         If the disk is full, a partly written frame is removed again. A repeated call then writes
         only the missing frames.
         """
-        for piece_ns, piece in _split(data, time_ns, self._max_size):
+        pieces = _split(data, time_ns, self._max_size)
+        first_ns, first = pieces[0]
+        was_split = first_ns - 1 in self._written
+        if was_split or (self._line_lengths[stream] and self._is_too_full_for(first)):
+            pieces = _split_off_first_line(pieces)
+        for piece_ns, piece in pieces:
             if piece_ns not in self._written:
                 self._append(stream, piece, piece_ns)
                 self._written += (piece_ns,)
         self._written = ()
 
     def _append(self, stream: int, data: bytes | memoryview, time_ns: int) -> None:
-        size = self._size()
-        if self._max_size and size and size + len(data) > self._max_size:
-            self._rotate()
         begun = self._line_lengths[stream]
-        header = _HEADER.pack(time_ns, len(data), _MARK, stream, 0 < begun < _LONG_LINE)
+        if self._is_too_full_for(data) and not _belongs_to_line(begun, data):
+            self._rotate()
+        header = _HEADER.pack(time_ns, len(data), _MARK, stream)
         written = os.writev(self._fd, (header, data))
         if written != len(header) + len(data):
             os.ftruncate(self._fd, max(os.fstat(self._fd).st_size - written, 0))
             raise OSError(errno.ENOSPC, "the disk is full")
         self._unchecked += written
         self._line_lengths[stream] = _line_length(begun, data)
+
+    def _is_too_full_for(self, data: bytes | memoryview) -> bool:
+        size = self._size()
+        return bool(self._max_size and size and size + len(data) > self._max_size)
 
     def _size(self) -> int:
         """Return the size of the newest file, and create the file if there is none.
@@ -167,17 +171,29 @@ class LogWriter:
             self._fd = -1  # another file may soon get this descriptor's number
 
 
-def _line_length(before: int, data: bytes | memoryview) -> int:
-    """Return the length of the unfinished line after `data`; `before` is its length before."""
+def _line_length(begun: int, data: bytes | memoryview) -> int:
+    """Return the length of the unfinished line after `data`; `begun` is its length before."""
     if data[-1:] == b"\n":  # the usual case needs no copy
         return 0
     _, line_break, rest = bytes(data).rpartition(b"\n")
-    return len(rest) if line_break else before + len(rest)
+    return len(rest) if line_break else begun + len(rest)
 
 
-def _split(
-    data: bytes | memoryview, time_ns: int, max_size: int
-) -> list[tuple[int, bytes | memoryview]]:
+def _belongs_to_line(begun: int, data: bytes | memoryview) -> bool:
+    """Whether all of `data` continues a line that has `begun` bytes, and is not too long."""
+    return begun > 0 and begun + len(data) <= _LINE_MAX and b"\n" not in bytes(data[:-1])
+
+
+def _split_off_first_line(pieces: _Pieces) -> _Pieces:
+    """Give the first line a frame of its own, with an earlier time than the others."""
+    (first_ns, first), *others = pieces
+    line, line_break, rest = bytes(first).partition(b"\n")
+    if not rest:
+        return pieces
+    return [(first_ns - 1, line + line_break), (first_ns, rest), *others]
+
+
+def _split(data: bytes | memoryview, time_ns: int, max_size: int) -> _Pieces:
     """Return the times and data of frames that fit into a file. If possible, split at line ends.
 
     Readers recognize a file by the header of its first frame. So each frame gets a different time;
@@ -194,18 +210,17 @@ def _split(
     return list(enumerate(pieces, time_ns - len(pieces) + 1))
 
 
-def recover_partial_write(
-    path: str, data: bytes, time_ns: int, max_size: int
-) -> list[tuple[int, bytes | memoryview]]:
+def recover_partial_write(path: str, data: bytes, time_ns: int, max_size: int) -> _Pieces:
     """Repair a log whose writer was killed while it wrote `data`. Raises OSError.
 
     Return the times and data of the frames that the log still lacks.
     """
     pieces = _split(data, time_ns, max_size)
-    times = [piece_ns for piece_ns, _ in pieces]
+    possible = _split_off_first_line(pieces)
+    times = [piece_ns for piece_ns, _ in possible]
     # The newest file has no frame if the writer was killed during a rotation.
     last = repair_last_frame(path, times) or _last_time(f"{path}.1")
-    return pieces[times.index(last) + 1 :] if last in times else pieces
+    return possible[times.index(last) + 1 :] if last in times else pieces
 
 
 def _last_time(path: str) -> int:
@@ -261,13 +276,13 @@ def read_frame(read: Read, offset: int) -> Frame | None:
     header = read(HEADER_SIZE, offset)
     if len(header) < HEADER_SIZE:
         return None
-    time_ns, length, mark, stream, continues_line = _HEADER.unpack(header)
+    time_ns, length, mark, stream = _HEADER.unpack(header)
     if mark != _MARK or length > _LARGEST:
         return None
     data = read(length, offset + HEADER_SIZE)
     if len(data) < length:
         return None
-    return Frame(time_ns, stream, data, offset + HEADER_SIZE + length, continues_line)
+    return Frame(time_ns, stream, data, offset + HEADER_SIZE + length)
 
 
 def next_frame(read: Read, offset: int) -> Frame | None:
@@ -275,7 +290,7 @@ def next_frame(read: Read, offset: int) -> Frame | None:
     frame = read_frame(read, offset)
     if frame is not None or len(header := read(HEADER_SIZE, offset)) < HEADER_SIZE:
         return frame
-    time_ns, length, mark, _, _ = _HEADER.unpack(header)
+    time_ns, length, mark, _ = _HEADER.unpack(header)
     # The frame may be incomplete, and its output may be a copy of a log. Such frames are older.
     earliest = time_ns if mark == _MARK and length <= _LARGEST else 0
     later = next((one for one in _search(read, offset) if one.time_ns >= earliest), None)
@@ -321,15 +336,14 @@ def repair_last_frame(path: str, again: Collection[int] = ()) -> int:
         if not torn or end + len(torn) != os.fstat(fd).st_size:
             return time_ns
         data = torn[HEADER_SIZE:].rstrip(b"\0")  # zeros at the end were never written
-        header = torn[:HEADER_SIZE].ljust(HEADER_SIZE, b"\0")
-        own_time, _, mark, stream, continues_line = _HEADER.unpack(header)
+        own_time, mark, stream = _head(torn)
         if mark != _MARK:
             own_time = time_ns
         if not data or own_time in again:
             os.ftruncate(fd, end)
             return time_ns
         stream = stream if stream in (STDOUT, STDERR) else STDOUT
-        os.pwrite(fd, _HEADER.pack(own_time, len(data), _MARK, stream, continues_line), end)
+        os.pwrite(fd, _HEADER.pack(own_time, len(data), _MARK, stream), end)
         os.ftruncate(fd, end + HEADER_SIZE + len(data))
         return own_time
     finally:
@@ -362,3 +376,12 @@ def _last_frame(fd: int) -> Frame | None:
         span *= 16  # the end of the file is damaged
     last = collections.deque(iter_frames(fd), maxlen=1)
     return last[0] if last else None
+
+
+def _head(torn: bytes) -> tuple[int, int, int]:
+    """Return the time, the mark and the stream from the header of an incomplete frame.
+
+    The mark should be `_MARK`. Parts that are missing are 0.
+    """
+    time_ns, _, mark, stream = _HEADER.unpack(torn[:HEADER_SIZE].ljust(HEADER_SIZE, b"\0"))
+    return time_ns, mark, stream

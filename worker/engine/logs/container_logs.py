@@ -74,15 +74,11 @@ ALL = LogQuery()
 
 
 class LineAssembler:
-    """Joins the pieces of a log into lines. A line has the time of its first byte. Does no I/O.
-
-    It leaves out the rest of a line whose beginning it has not got, as after a rotation.
-    """
+    """Joins the pieces of a log into lines. A line has the time of its first byte. Does no I/O."""
 
     def __init__(self) -> None:
         self._partial: dict[int, tuple[int, bytearray]] = {}
         self._torn: set[int] = set()  # streams whose next line may lack its beginning
-        self._in_step: set[int] = set()  # streams that it has read from the beginning of a line on
         self._end_ns = self._count = 0  # the mark of the last line
 
     def _line(self, stream: int, time_ns: int, data: bytes) -> LogLine:
@@ -92,19 +88,18 @@ class LineAssembler:
     def skip_gap(self) -> None:
         """Handle missing data in the log: drop the incomplete lines before and after the gap.
 
-        If a stream ended with a line break, its next frame tells whether a line begins there.
+        If a stream ended with a line break, its next line is kept: often nothing is missing, as
+        after the rotation of a log with one file.
         """
         self._partial, self._torn = {}, self._torn | set(self._partial)
-        self._in_step = set()
 
     def skip_partial_line(self, frames: Sequence[logfile.Frame]) -> bool:
         """Begin with the first complete line after `frames`, which are from the middle of the log.
 
         Return False if this is not possible, because a stream has output in `frames`, but no line
-        break. If a stream has no output there, its next frame tells whether a line begins.
+        break. If a stream has no output there, its next output counts as the beginning of a line.
         """
         self._partial, self._torn = {}, {logfile.STDOUT, logfile.STDERR}
-        self._in_step = set()
         for frame in frames:
             for _ in self.feed(frame):
                 pass
@@ -116,14 +111,12 @@ class LineAssembler:
         lines: list[bytes | bytearray] = [*frame.data.split(b"\n")]
         if frame.time_ns != self._end_ns:
             self._end_ns, self._count = frame.time_ns, 0
-        lacks_beginning = frame.continues_line and frame.stream not in self._in_step
-        if lacks_beginning or frame.stream in self._torn:
+        if frame.stream in self._torn:
             del lines[0]
             if not lines:
                 return
             self._count += 1
-            self._torn.discard(frame.stream)
-        self._in_step.add(frame.stream)
+            self._torn.remove(frame.stream)
         time_ns = frame.time_ns
         if (begun := self._partial.pop(frame.stream, None)) is not None:
             time_ns, data = begun

@@ -37,7 +37,7 @@ def test_rotation_keeps_the_newest_log_records(tmp_path: Path, files: int) -> No
     path = tmp_path / "log"
     writer = logfile.LogWriter(str(path), 100, files)
     for number in range(20):
-        writer.write(1, b"%03d" % number * 10, number)
+        writer.write(1, b"%02d\n" % number * 10, number)
     writer.close()
     names = sorted(os.listdir(tmp_path))
     assert len(names) == files
@@ -69,7 +69,7 @@ def test_logging_continues_after_the_disk_was_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     writer = logfile.LogWriter(str(tmp_path / "log"), 10, 3)
-    writer.write(1, b"before", 1)
+    writer.write(1, b"before\n", 1)
 
     def full(*_: object) -> int:
         raise OSError(28, "No space left on device")
@@ -85,7 +85,7 @@ def test_logging_continues_after_the_disk_was_full(
     writer.write(1, b"after", 4)
     writer.close()
     assert read(tmp_path / "log") == [(4, 1, b"after")]
-    assert read(tmp_path / "log.1") == [(1, 1, b"before")]
+    assert read(tmp_path / "log.1") == [(1, 1, b"before\n")]
 
 
 @given(st.lists(st.binary(max_size=40), max_size=6), st.integers(0, 300))

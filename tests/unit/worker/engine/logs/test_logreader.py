@@ -39,7 +39,7 @@ def compress(path: Path, number: int) -> None:
 def write(path: Path, numbers: range, max_size: int = 200, files: int = 50) -> None:
     writer = logfile.LogWriter(str(path), max_size, files)
     for number in numbers:
-        writer.write(1, b"x" * 50, number)
+        writer.write(1, b"x" * 49 + b"\n", number)
     writer.close()
 
 
@@ -64,7 +64,7 @@ def test_log_rotation_and_compression_neither_lose_nor_repeat_lines(
     count = 0
     for step in steps:
         if step == "write":
-            writer.write(1, b"x" * 50, count)
+            writer.write(1, b"x" * 49 + b"\n", count)
             count += 1
         elif step == "read":
             found += read_times(reader)

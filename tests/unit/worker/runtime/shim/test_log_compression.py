@@ -34,7 +34,7 @@ def compress(path: Path, meanwhile: Callable[[], None] = lambda: None) -> None:
 def write_lines(path: Path, numbers: range, files: int = 10) -> None:
     writer = logfile.LogWriter(str(path), 200, files)
     for number in numbers:
-        writer.write(1, b"%050d" % number, number)
+        writer.write(1, b"%049d\n" % number, number)
     writer.close()
 
 
@@ -60,7 +60,7 @@ def test_log_files_can_be_rotated_during_compression(tmp_path: Path) -> None:
     compress(path, lambda: write_lines(path, range(9, 15)))
     assert compressed_files(path) == ["log.1", "log.2", "log.3", "log.4"]
     oldest = gzip.decompress(Path(f"{path}.4").read_bytes())
-    assert b"%050d" % 0 in oldest
+    assert b"%049d\n" % 0 in oldest
     assert b"%050d" % 3 in gzip.decompress(Path(f"{path}.3").read_bytes())
 
 
@@ -69,7 +69,7 @@ def test_a_log_file_deleted_during_its_compression_stays_deleted(tmp_path: Path)
     write_lines(path, range(6), files=2)
     compress(path, lambda: write_lines(path, range(6, 12), files=2))
     assert sorted(os.listdir(tmp_path)) == ["log", "log.1"]
-    assert b"%050d" % 6 in gzip.decompress(Path(f"{path}.1").read_bytes())
+    assert b"%049d\n" % 6 in gzip.decompress(Path(f"{path}.1").read_bytes())
 
 
 def test_a_failed_compression_is_not_repeated_at_once(
