@@ -61,7 +61,7 @@ def test_log_files_can_be_rotated_during_compression(tmp_path: Path) -> None:
     assert compressed_files(path) == ["log.1", "log.2", "log.3", "log.4"]
     oldest = gzip.decompress(Path(f"{path}.4").read_bytes())
     assert b"%049d\n" % 0 in oldest
-    assert b"%050d" % 3 in gzip.decompress(Path(f"{path}.3").read_bytes())
+    assert b"%049d\n" % 3 in gzip.decompress(Path(f"{path}.3").read_bytes())
 
 
 def test_a_log_file_deleted_during_its_compression_stays_deleted(tmp_path: Path) -> None:
