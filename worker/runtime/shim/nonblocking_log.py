@@ -111,8 +111,10 @@ class NonBlockingLog:
 
     def _wait_for_room(self) -> None:
         if not self._told:
-            # Readers expect that the times of frames differ, and rise.
-            self._note(_WAITS, (self._queue[0][2] if self._queue else self._dropped_ns) - 1)
+            # Readers expect that the times of frames differ, and rise. A piece that is split also
+            # takes the nanoseconds just before its own time.
+            waiting_ns = self._queue[0][2] if self._queue else self._dropped_ns
+            self._note(_WAITS, waiting_ns - 100)
             self._told = True
         self._rest(_FULL_REST_S)
 

@@ -1,4 +1,4 @@
-"""Tests that a rotation splits no line, so that readers get whole ones when a file is deleted."""
+"""Tests that a rotation finishes the line that fills a file, so that readers get whole lines."""
 
 import contextlib
 import errno

@@ -197,10 +197,12 @@ async def test_a_slow_log_reader_misses_only_complete_lines(tmp_path: Path) -> N
 
     writer.write(1, b"0-0\n1", 1)  # each record ends in the middle of a line
     logs = ContainerLogs(directory=lambda _: tmp_path, clock=SystemClock(), follow=tell_shim)
-    async with contextlib.aclosing(logs.read_batches(container, LogQuery(follow=True))) as batches:
+    query = LogQuery(follow=True, stderr=False)
+    async with contextlib.aclosing(logs.read_batches(container, query)) as batches:
         seen = [line.data.decode() for line in await anext(batches)]
         for number in range(1, 20):
             writer.write(1, b"-%d\n%d" % (number, number + 1), 1)
+            writer.write(2, b"x" * 60 + b"\n", 1)  # this rotates the log within stdout's line
         writer.write(1, b"-20\nend\n", 1)
         logs.on_new_output(container.id)
         while seen[-1] != "end\n":
