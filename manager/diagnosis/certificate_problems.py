@@ -9,6 +9,7 @@ from common.model.remedy import OR, command
 from common.protocol.problem import Problem
 from manager.acme import remedies, renewal_schedule
 from manager.acme.host_certificates import describe_certificate, routed_hosts
+from manager.diagnosis import machine_advice
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 
 CLIENT_NOTICE = dt.timedelta(days=14)
@@ -38,6 +39,8 @@ def certificate_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
             reason = f"it is in secret {one.secret}, which the cluster does not renew"
             remedy = "store a new one: " + command("secret", "update", one.secret, "FILE")
         elif one.state == "off" and account is None:
+            if machine_advice.is_trial():  # no authority could reach it
+                continue
             is_urgent, reason = False, "nobody has accepted the terms of a certificate authority"
             remedy = (
                 "get certificates: "

@@ -59,6 +59,14 @@ async def test_rights_are_given_by_dev_up(cluster):
     assert volume_rights._remedy(build.node("m1"), ["privileged"]) == problem["Remedy"]
 
 
+async def test_a_route_needs_no_certificate(cluster, monkeypatch):
+    await cluster.run(f"{WEB} --label shoal.route=app.example.com:80 web:1")
+    assert await cluster.problems() == []
+    monkeypatch.delenv(trial_cluster.DAEMON_VARIABLE)
+    [problem] = await cluster.problems()
+    assert "shoal certificate enable" in problem["Remedy"]
+
+
 def test_a_command_for_a_machine_names_its_socket() -> None:
     advised = machine_advice.on_machine("m2", command("system", "df"))
     assert str(advised) == "shoal -H 'unix:///home/a b/dev/cluster/m2/run/shoal.sock' system df"
