@@ -83,6 +83,7 @@ class Supervisor:
 
     def _up(self, count: int | None, settings: dict[str, Any] | None) -> None:
         cluster = self._cluster
+        is_count_given = count is not None
         count = count or len(cluster.machines) or _MANAGERS
         if count < len(cluster.machines):
             raise LabError(
@@ -97,13 +98,13 @@ class Supervisor:
             for machine in cluster.machines:
                 machine.settings = settings
         cluster.prepare(count, min(count, _MANAGERS))
-        self._start(cluster.machines)
+        self._start(cluster.machines, rejoin=is_count_given)
 
-    def _start(self, machines: Sequence[Machine]) -> None:
+    def _start(self, machines: Sequence[Machine], *, rejoin: bool = False) -> None:
         try:
             self._cluster.each(self._switch_on, machines)
             if self._on.issuperset(self._cluster.machines):  # others may lack a quorum
-                self._form_cluster()
+                self._form_cluster(rejoin)
         finally:
             self._lead_to_machines()
 
@@ -119,8 +120,11 @@ class Supervisor:
                 if machine.daemon:
                     self._on |= {machine}
 
-    def _form_cluster(self) -> None:
-        """Let the machines that are in no cluster join, and wait until all are ready."""
+    def _form_cluster(self, rejoin: bool) -> None:
+        """Let the machines that are in no cluster join, and wait until all are ready.
+
+        With `rejoin`, those whose nodes were removed join, too, as new nodes.
+        """
         cluster = self._cluster
         states = {machine: _swarm(machine)["LocalNodeState"] for machine in cluster.machines}
         if "locked" in states.values():  # only the user has the key
@@ -130,6 +134,10 @@ class Supervisor:
             cluster.init(new.pop(0))
         self._wait(lambda: bool(cluster.leader()), "a manager leads")
         leader = cluster.leader()
+        for machine in cluster.machines if rejoin else ():
+            if _was_removed(_swarm(machine), cluster.nodes(leader)):
+                machine.api.post("/swarm/leave", force="true")
+                new.append(machine)
 
         def join(machine: Machine) -> None:
             role = "manager" if machine in cluster.machines[:_MANAGERS] else "worker"
@@ -148,6 +156,8 @@ class Supervisor:
         if swarm["LocalNodeState"] != "active":  # the user may have removed its node
             return bool(swarm["LocalNodeState"] != "pending")
         nodes = self._cluster.nodes(self._cluster.leader())
+        if _was_removed(swarm, nodes):  # until it knows, it could get the socket
+            return False
         return all(n["Status"]["State"] == "ready" for n in nodes if n["ID"] == swarm["NodeID"])
 
     def _stop(self, machines: Sequence[Machine]) -> None:
@@ -234,11 +244,23 @@ def _swarm(machine: Machine) -> dict[str, Any]:
     return swarm
 
 
+def _manager_ids(swarm: dict[str, Any]) -> set[str]:
+    return {manager["NodeID"] for manager in swarm.get("RemoteManagers") or ()}
+
+
+def _was_removed(swarm: dict[str, Any], nodes: Sequence[dict[str, Any]]) -> bool:
+    """Whether a machine has joined the cluster of `nodes`, but is not one of them."""
+    ids = {node["ID"] for node in nodes}
+    return swarm["NodeID"] not in ids and not ids.isdisjoint(_manager_ids(swarm))
+
+
 def _may_be_manager(machine: Machine) -> bool:
     """A daemon that is starting or locked counts, or the socket would stay away afterwards."""
     try:
         swarm = _swarm(machine)
     except LabError:
         return True
-    is_listed = any(one["NodeID"] == swarm["NodeID"] for one in swarm.get("RemoteManagers") or ())
+    if swarm["LocalNodeState"] == "error":
+        return False
+    is_listed = swarm["NodeID"] in _manager_ids(swarm)
     return bool(swarm.get("ControlAvailable")) or is_listed or swarm["LocalNodeState"] == "locked"

@@ -278,6 +278,25 @@ def test_the_cluster_behaves_like_one_computer(computer: Computer) -> None:
         computer.type("shoal dev rm")
 
 
+@pytest.mark.release_check
+def test_a_removed_machine_stays_out_until_it_is_asked_for(computer: Computer) -> None:
+    def managers() -> list[str]:
+        nodes = computer.type("shoal node ls -f role=manager --format '{{.Hostname}}'")
+        return sorted(nodes.split())
+
+    with leaving_nothing(computer):
+        computer.type("shoal dev up; shoal volume create kept; shoal dev stop m1")
+        wait_until(lambda: "Down" in computer.type("shoal node ls || true"), "m1 is down", 90, 2)
+        computer.type("shoal node demote m1; shoal node rm --force m1")
+        assert "shoal dev up --machines 3" in computer.type("shoal why || true")
+        computer.type("shoal dev start m1")
+        assert managers() == ["m2", "m3"]
+        computer.type("shoal dev up --machines 3")
+        assert managers() == ["m1", "m2", "m3"]
+        assert "kept" in computer.type("shoal volume ls -q").split()
+        computer.type("shoal dev rm")
+
+
 def is_daemon_of(machine: str, candidate: process.Process) -> bool:
     with contextlib.suppress(OSError):
         return f"/{machine}/shoald.toml" in Path(f"/proc/{candidate.pid}/cmdline").read_text()

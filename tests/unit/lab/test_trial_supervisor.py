@@ -64,13 +64,46 @@ def test_the_socket_returns_to_the_first_machine_but_the_ports_stay(trial: Trial
         ({"LocalNodeState": "locked"}, "m1"),
         ({"RemoteManagers": [{"NodeID": "m1"}]}, "m1"),
         ({"RemoteManagers": [{"NodeID": "m2"}]}, "m2"),
+        ({"RemoteManagers": [{"NodeID": "m1"}], "LocalNodeState": "error"}, "m2"),
     ],
-    ids=["locked", "starting", "demoted"],
+    ids=["locked", "starting", "demoted", "removed"],
 )
 def test_the_socket_passes_over_workers_only(trial: Trial, swarm: dict, linked: str) -> None:
     trial.do("stop", "m1")
     trial.cluster.machine("m1").swarm |= {"ControlAvailable": False} | swarm
     assert trial.do("start", "m1") == linked
+
+
+@pytest.mark.parametrize(
+    ("count", "swarm", "rejoins"),
+    [
+        (3, {"NodeID": "old", "RemoteManagers": [{"NodeID": "m2"}]}, True),
+        (None, {"NodeID": "old", "RemoteManagers": [{"NodeID": "m2"}]}, False),
+        (3, {"NodeID": "m1", "RemoteManagers": [{"NodeID": "m2"}]}, False),
+        (3, {"NodeID": "own", "RemoteManagers": [{"NodeID": "own"}]}, False),
+    ],
+    ids=["removed", "not asked for", "failing", "in another cluster"],
+)
+def test_only_a_removed_node_joins_again(trial: Trial, count, swarm: dict, rejoins: bool) -> None:
+    cluster, machine = trial.cluster, trial.cluster.machine("m1")
+    cluster.settings, cluster.prepare, cluster.join = supervisor.SETTINGS, Mock(), Mock()
+    ready = {"State": "ready"}
+    cluster.nodes.return_value = [{"ID": name, "Status": ready} for name in ("m1", "m2", "m3")]
+    machine.swarm |= {"LocalNodeState": "error"} | swarm
+    trial.supervisor.answer({"Action": "up", "Count": count})
+    assert machine.api.post.called == rejoins
+    assert [call.args[:2] for call in cluster.join.mock_calls] == [(machine, "manager")] * rejoins
+
+
+def test_a_start_waits_until_a_removed_node_knows_it(trial: Trial) -> None:
+    trial.cluster.nodes.return_value = [{"ID": "m2", "Status": {"State": "ready"}}]
+    machine = trial.cluster.machine("m1")
+    machine.swarm["RemoteManagers"] = [{"NodeID": "m1"}, {"NodeID": "m2"}]
+    answers = iter([machine.swarm] * 3)
+    machine.api.get = lambda *_: {
+        "Swarm": next(answers, machine.swarm | {"LocalNodeState": "error"})
+    }
+    assert trial.do("start", "m1") == "m2"
 
 
 def test_a_crashed_daemon_starts_again_but_not_a_stopped_one(trial: Trial) -> None:
