@@ -82,10 +82,14 @@ def _gives_way(successor: Task, task: Task, node: Node) -> bool:
         return True
     if has_local_data(task.spec) or task.volumes:
         return False  # the successor may have written already, so its files count
-    # A node that said that it shuts down has stopped its containers.
-    has_kept_running = node.status.awaited_until is not None and task.status.boot_id == node.boot_id
     has_failed = successor.status.state in (TaskState.FAILED, TaskState.REJECTED)
-    return has_kept_running and (has_failed or successor.status.state < task.status.state)
+    is_behind = has_failed or successor.status.state < task.status.state
+    return is_behind and _has_kept_running(task, node)
+
+
+def _has_kept_running(task: Task, node: Node) -> bool:
+    """A node that said that it shuts down has stopped its containers, as has a reboot."""
+    return node.status.awaited_until is not None and task.status.boot_id == node.boot_id
 
 
 def _has_given_up_files(view: View, service: Service, task: Task) -> bool:
@@ -110,11 +114,13 @@ def _is_wanted(
         return False
     outdated = [is_task_outdated(service, successor, None) for successor in successors]
     is_reached = update.is_in_progress(service) and bool(outdated) and not any(outdated)
+    # The update stops a running task in its turn. One that would start again may find newer files.
+    may_be_earlier = not is_reached or _has_kept_running(task, node)
     return any(
         version is not None
         and not is_task_outdated(version, task, node)
         and constraint.are_satisfied(constraints(version.spec.task_template), node)
-        for version in (service, None if is_reached else before_update(service, view))
+        for version in (service, before_update(service, view) if may_be_earlier else None)
     )
 
 
