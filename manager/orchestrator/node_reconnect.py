@@ -112,16 +112,30 @@ def _is_wanted(
         return False
     if not all(_is_usable(view.get(ClusterVolume, each.id)) for each in task.volumes):
         return False
-    outdated = [is_task_outdated(service, successor, None) for successor in successors]
-    is_reached = update.is_in_progress(service) and bool(outdated) and not any(outdated)
-    # The update stops a running task in its turn. One that would start again may find newer files.
-    may_be_earlier = not is_reached or _has_kept_running(task, node)
+    is_reached = _has_new_spec(service, successors) and not _may_begin_again(view, task, node)
     return any(
         version is not None
         and not is_task_outdated(version, task, node)
         and constraint.are_satisfied(constraints(version.spec.task_template), node)
-        for version in (service, before_update(service, view) if may_be_earlier else None)
+        for version in (service, None if is_reached else before_update(service, view))
     )
+
+
+def _has_new_spec(service: Service, successors: list[Task]) -> bool:
+    outdated = [is_task_outdated(service, successor, None) for successor in successors]
+    return update.is_in_progress(service) and bool(outdated) and not any(outdated)
+
+
+def _may_begin_again(view: View, task: Task, node: Node) -> bool:
+    """Whether the update loses nothing if it replaces `task` later, in its turn.
+
+    It would lose the start of a successor, or its failure. And after a reboot, `task` could start
+    on files that the new spec has upgraded.
+    """
+    slot = view.find(Task, slot=(task.service_id, slot_key(task)))
+    later = (other for other in slot if other.created_at > task.created_at)
+    has_tried = any(has_exited(t) or (should_run(t) and not is_unassigned(t)) for t in later)
+    return not has_tried and _has_kept_running(task, node)
 
 
 def _is_usable(volume: ClusterVolume | None) -> bool:
