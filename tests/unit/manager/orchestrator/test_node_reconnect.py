@@ -35,7 +35,7 @@ async def test_the_old_task_stays_if_the_update_loses_nothing(
 ):
     now, store = LoopClock().now(), memory_store()
     before = build.service(image="web:1")
-    proven = (Revision(number=1, at=now), before.spec)
+    proven = (Revision(number=1, at=now, cause="create"), before.spec)
     monkeypatch.setattr(revisions, "last_proven", lambda _: proven)
     service = replace(
         build.service(image="web:2", spec_version=2),
