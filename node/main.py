@@ -23,10 +23,10 @@ from common.config import DaemonConfig, load_config
 from common.errors import Forbidden, ShoalError
 from common.host.memory_tuning import (
     configure_malloc,
-    drop_docstrings,
     freeze_gc,
     import_aiohttp_without_authorities,
     trim_heap,
+    trim_modules,
 )
 from common.ids import IdGenerator
 from common.version import VERSION
@@ -217,7 +217,7 @@ async def _serve(
         signal.SIGPWR, stop_with_containers, False
     )  # a shutdown without systemd
     background.start(trim_heap(), "giving free memory back")
-    drop_docstrings()
+    trim_modules()
     freeze_gc()
     try:
         with log.log_context(host=settings.hostname or socket.gethostname()):
@@ -240,10 +240,10 @@ def _make_parts(
     Their modules take 3 MB of memory. They are imported here, so that workers do not load them.
     """
     has_had_manager = "manager.components" in sys.modules  # its store was frozen, too
-    drop_docstrings()  # first, so that the import can use their memory
+    trim_modules()  # first, so that the import can use their memory
     from manager.components import ManagerComponents
 
-    drop_docstrings()
+    trim_modules()
     freeze_gc(unfreeze=has_had_manager)
     return ManagerComponents(store=store, raft=raft, clock=clock, ids=ids, rng=rng, config=settings)
 

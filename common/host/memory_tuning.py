@@ -85,10 +85,11 @@ async def trim_heap() -> None:
             trimmed_at = now
 
 
-def drop_docstrings() -> None:
-    """Free the docstrings of the loaded modules and their functions.
+def trim_modules() -> None:
+    """Free the docstrings of the loaded modules and their functions, and methods' annotations.
 
-    `python -OO` would also remove assertions, and needs compiled files of its own.
+    `python -OO` would also remove assertions, and needs compiled files of its own. Other functions
+    keep their annotations for `run_in_process`.
     """
     for module in list(sys.modules.values()):
         if type(module) is ModuleType:
@@ -107,3 +108,10 @@ def _drop_docstring(value: object) -> None:
         for member in vars(value).values():
             if type(member) is FunctionType:
                 _drop_docstring(member)
+                _drop_annotations(member)
+
+
+def _drop_annotations(method: FunctionType) -> None:
+    """Since Python 3.14, they are a function with its own code, which takes 5 MB for a manager."""
+    if sys.version_info >= (3, 14):
+        method.__annotate__ = None

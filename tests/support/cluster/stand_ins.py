@@ -120,7 +120,7 @@ def _replace_processes(patch: Patch, loop: VirtualTimeLoop) -> None:
     inline = functools.partial(loop.run_in_executor, None)
     replace_everywhere(patch, run_in_own_thread, inline, but=_MODULES_WITH_THREADS)
     replace_everywhere(patch, memory_tuning.freeze_gc, _ignore)
-    replace_everywhere(patch, memory_tuning.drop_docstrings, _ignore)
+    replace_everywhere(patch, memory_tuning.trim_modules, _ignore)
     patch.setattr(asyncio.Handle, "_run", daemon_process.run_unless_stopped)
     patch.setattr(loop, "_task_factory", daemon_process.create_task)
     patch.setattr("manager.manager.RaftNode", create_raft_node)

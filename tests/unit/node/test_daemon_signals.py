@@ -60,6 +60,6 @@ async def test_a_daemon_that_should_stop_does_not_reload_its_settings(
     monkeypatch.setattr(FakeDaemon, "signals", signals)
     monkeypatch.setattr(node.daemon, "Daemon", FakeDaemon)
     monkeypatch.setattr(shoald, "freeze_gc", lambda: None)
-    monkeypatch.setattr(shoald, "drop_docstrings", lambda: None)
+    monkeypatch.setattr(shoald, "trim_modules", lambda: None)
     reload = await shoald._serve(DaemonConfig(), DaemonConfig, "a key")
     assert reload == (None if sockets is None else (sockets, "a key"))

@@ -43,8 +43,10 @@ assert os.environ == before
 import node.api.app, node.daemon, node.agent_factory, node.membership.create_cluster
 import manager.components, aiohttp.connector
 assert not aiohttp.connector._SSL_CONTEXT_VERIFIED.get_ca_certs()
-node.main.drop_docstrings()
+node.main.trim_modules()
 assert node.main.main.__doc__ is node.daemon.Daemon.run.__doc__ is None
+assert getattr(node.daemon.Daemon.run, "__annotate__", None) is None
+assert "return" in node.main.main.__annotations__
 print(json.dumps([*sys.modules]))
 """
     done = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, check=True)
