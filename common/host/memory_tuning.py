@@ -19,6 +19,8 @@ _TRIM_BYTES = 4 << 20
 _MMAP_BYTES = 1 << 20
 _CALM_S = 2.0
 _WORK_S = 0.15  # of CPU time
+# The annotations of libraries may name types that are not imported.
+_OWN_PACKAGES = ("common.", "manager.", "node.", "worker.")
 
 # Number of new objects that starts Python's cyclic garbage collector. The default is 700, or 2000
 # since Python 3.13.
@@ -86,32 +88,35 @@ async def trim_heap() -> None:
 
 
 def trim_modules() -> None:
-    """Free the docstrings of the loaded modules and their functions, and methods' annotations.
+    """Free the docstrings of the loaded modules and their functions, and most annotations.
 
-    `python -OO` would also remove assertions, and needs compiled files of its own. Other functions
-    keep their annotations for `run_in_process`.
+    `python -OO` would also remove assertions, and needs compiled files of its own.
     """
     for module in list(sys.modules.values()):
         if type(module) is ModuleType:
             module.__doc__ = None
             for value in list(vars(module).values()):
-                _drop_docstring(value)
+                _trim(value)
 
 
-def _drop_docstring(value: object) -> None:
+def _trim(value: object) -> None:
     if type(value) is FunctionType:
         code = value.__code__
         if value.__doc__ and code.co_consts and code.co_consts[0] is value.__doc__:
             value.__code__ = code.replace(co_consts=(None, *code.co_consts[1:]))
             value.__doc__ = None
+        _drop_annotations(value)
     elif issubclass(type(value), type):  # `isinstance` would ask proxies for their class
         for member in vars(value).values():
             if type(member) is FunctionType:
-                _drop_docstring(member)
-                _drop_annotations(member)
+                _trim(member)
 
 
-def _drop_annotations(method: FunctionType) -> None:
-    """Since Python 3.14, they are a function with its own code, which takes 5 MB for a manager."""
-    if sys.version_info >= (3, 14):
-        method.__annotate__ = None
+def _drop_annotations(function: FunctionType) -> None:
+    """Since Python 3.14, they are a function with its own code. These take 8 MB in a manager."""
+    if sys.version_info >= (3, 14) and function.__annotate__ is not None:
+        if "." in function.__qualname__:
+            function.__annotate__ = None
+        elif str(function.__module__).startswith(_OWN_PACKAGES):
+            # `run_in_process` decodes the result with this type.
+            function.__annotations__ = {"return": function.__annotations__["return"]}

@@ -4,6 +4,8 @@ import json
 import subprocess
 import sys
 
+from tests.support.paths import ROOT
+
 # Modules that are loaded only when they are needed. One careless import could load some of them.
 NOT_LOADED = {
     "click",
@@ -34,6 +36,19 @@ def test_a_daemon_without_a_cluster_loads_no_unneeded_modules() -> None:
     assert not loaded & NOT_LOADED
 
 
+def test_each_module_of_the_daemon_can_be_trimmed() -> None:
+    """Trimming evaluates annotations, so a type that is not imported has to be in quotes."""
+    names = [
+        ".".join(path.relative_to(ROOT).with_suffix("").parts)
+        for package in ("common", "manager", "node", "worker")
+        for path in (ROOT / package).rglob("[!_]*.py")
+    ]
+    for of_shims in ("worker.runtime.foreign", "worker.runtime.shim.run"):
+        names.remove(of_shims)
+    code = "".join(f"import {name}\n" for name in names) + "node.main.trim_modules()"
+    subprocess.run([sys.executable, "-"], input=code, text=True, check=True)
+
+
 def test_a_manager_loads_no_parsers_of_compose_files_and_no_certificates() -> None:
     code = """
 import json, os, sys, node.main
@@ -46,7 +61,8 @@ assert not aiohttp.connector._SSL_CONTEXT_VERIFIED.get_ca_certs()
 node.main.trim_modules()
 assert node.main.main.__doc__ is node.daemon.Daemon.run.__doc__ is None
 assert getattr(node.daemon.Daemon.run, "__annotate__", None) is None
-assert "return" in node.main.main.__annotations__
+assert getattr(node.main.main, "__annotate__", None) is None
+assert node.main._options.__annotations__["return"] is node.main.argparse.ArgumentParser
 print(json.dumps([*sys.modules]))
 """
     done = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, check=True)
