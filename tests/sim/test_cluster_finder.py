@@ -13,6 +13,7 @@ from manager.orchestrator import (
     stop_gate,
     update_steps,
 )
+from manager.scheduler import nodeset
 from tests.support.cluster.command import Result
 from tests.support.finders.cluster_finder import kept
 from tests.support.finders.cluster_finder.__main__ import main
@@ -119,6 +120,11 @@ def overlook_silence(patch):
     patch.setattr(liveness, "SILENT_BEATS", 100)
 
 
+def place_on_silent_nodes(patch):
+    none = property(lambda _: frozenset(), lambda *_: None)
+    patch.setattr(nodeset.NodeSet, "silent", none, raising=False)
+
+
 def make_room_with_the_last_replica(patch):
     patch.setattr(stop_gate.StopGate, "has_other_replica", lambda *_: True)
 
@@ -208,6 +214,11 @@ PLANTED = [
     (kept_text("scale-down-while-the-lowest-slot-is-lost"), keep_any_slot, {progress.HIGH_SLOT}),
     (REBOOT, start_beside_a_stopping_task, {data.TWO_WRITERS}),
     (SILENT_NODE, overlook_silence, {outages.LATE}),
+    (
+        kept_text("shutdown-beside-a-node-that-has-just-hung").replace("+4s shut", "+7s shut"),
+        place_on_silent_nodes,
+        {outages.LATE},
+    ),
     (LAST_NODE, make_room_with_the_last_replica, {outages.LATE}),
     (NO_SPARE_NODE, overlook_a_lack_of_room, {f"{progress.WAKE_UP}: Orchestrator"}),
     *(

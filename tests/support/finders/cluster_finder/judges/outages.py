@@ -164,6 +164,8 @@ def _cost_s(
     # Its daemon cannot report that a task has ended, and the leader does not guess.
     if is_silent and any(run.ended_s <= fault.ended_s for run in hit):
         return whole_s
+    if is_silent and _gets_successor_unnoticed(history, spec, fault):
+        return whole_s
     # It may have hit the successor of a replica that was already told to stop.
     for from_s, until_s in outages:
         is_cause = bool(hit) and not is_silent and from_s >= fault.began_s
@@ -176,6 +178,24 @@ def _cost_s(
     if _takes_spare_memory(history, spec, end, fault):
         return loss_s + _stop_first_s(history, spec, end, fault)
     return loss_s
+
+
+def _gets_successor_unnoticed(history: History, spec: Spec, fault: Fault) -> bool:
+    """Whether the replica's node shuts down before the leader can know that the next one hangs.
+
+    That node's task serves on for some seconds, so the outage begins long after both faults.
+    """
+    known_s = fault.began_s + _UNNOTICED_S
+    is_leaving = any(
+        other.verb == "shut-down" and run.machine == other.target and run.runs_at(other.began_s)
+        for other in history.faults
+        if abs(other.began_s - fault.began_s) <= _UNNOTICED_S
+        for run in history.runs_of(spec.service)
+    )
+    return is_leaving and any(
+        (service, machine) == (spec.service, fault.target) and fault.began_s <= at_s <= known_s
+        for service, machine, at_s in history.assignments.values()
+    )
 
 
 def _hangs_alone_at_home(history: History, spec: Spec, fault: Fault, runs: list[Run]) -> bool:
