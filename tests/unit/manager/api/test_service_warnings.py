@@ -195,3 +195,32 @@ async def test_two_database_servers_on_a_volume_with_options_are_named(
     new = replace(old, id="renamed", spec=replace(old.spec, name="renamed"))
     await world.put(old, new)
     assert (f"so does service {old.spec.name}" in await said(world, new)) is is_risky
+
+
+async def test_a_change_to_a_stopped_service_says_how_to_start_it(world: World) -> None:
+    service = build.service("shop_web", labels=STACK)
+    assert not await said(world, service)
+    stopped = replace(service, stopped_at=service.created_at)
+    assert (await said(world, stopped)).endswith("until you start it: shoal stack start shop web")
+    assert not for_deployment(None)(world.store.view(), stopped)  # it says so at its end
+
+
+@pytest.mark.parametrize(
+    ("running", "front", "is_named"),
+    [
+        ("app:1", ROUTED, True),
+        ("app:2", ROUTED, False),  # its task stays
+        ("", ROUTED, False),  # nothing runs yet
+        ("redis:7", ROUTED, False),  # two of those must not run at once
+        ("app:1", STACK, False),  # it has no visitors
+    ],
+)
+async def test_the_default_order_behind_a_front_is_named_when_a_task_is_replaced(
+    world: World, running: str, front: dict[str, str], is_named: bool
+) -> None:
+    new = build.service(image="app:2", labels=STACK)
+    await world.put(build.service("nginx", labels=front | {extension_labels.DEPENDS_ON: "web"}))
+    await said(world, new, build.service(image=running, labels=STACK) if running else None)
+    warn = for_deployment(StackSpec(name="shop", services=(new.spec,)))
+    text = "\n".join(warn(world.store.view(), new))
+    assert ("a broken release gets the visitors of nginx" in text) if is_named else not text

@@ -8,7 +8,8 @@ from msgspec.structs import replace
 from common.model.service import UpdateConfig, UpdateStatus
 from common.model.task import SECOND, ContainerSpec, TaskState
 from common.reason_codes import Reason
-from manager.verdicts.task_waits import NOTICEABLE, describe_wait
+from manager.verdicts.progress import ProgressState, ServiceProgress
+from manager.verdicts.task_waits import NOTICEABLE, describe_wait, with_wait
 from tests.support import build
 from tests.support.fakes.memory_proposer import memory_store
 
@@ -60,3 +61,32 @@ async def test_the_delay_of_an_update_is_named(state, is_named):
     service = replace(service, update_status=UpdateStatus(state=state))
     task = build.task(service, node="n1", state=TaskState.RUNNING)
     assert ("30 s after each task" in await wait_of(service, task)) is is_named
+
+
+def explained(service, task_state, **fields):
+    task = build.task(service, node="n1", state=task_state)
+    progress = ServiceProgress("updating", service=service, tasks=[task], **fields)
+    return with_wait(memory_store().view(), progress, task.updated_at + NOTICEABLE)
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({"state": ProgressState.WAITING}, "updating: waits for its health check"),
+        ({"state": ProgressState.WAITING, "reason": "its node is down"}, "updating"),
+        ({"state": ProgressState.FAILED}, "updating"),
+        ({"state": ProgressState.OVERTAKEN}, "updating"),
+    ],
+)
+async def test_only_a_service_that_waits_without_a_reason_gets_one(fields, text):
+    assert explained(build.service(), TaskState.STARTING, **fields).text == text
+
+
+@pytest.mark.parametrize(
+    ("state", "is_named"), [(ProgressState.LIVE, True), (ProgressState.READY, False)]
+)
+async def test_the_delay_is_named_after_the_last_task_too(state, is_named):
+    service = build.service(update=UpdateConfig(delay=30 * SECOND))
+    service = replace(service, update_status=UpdateStatus(state="updating"))
+    progress = explained(service, TaskState.RUNNING, state=state)
+    assert ("30 s after each task" in progress.reason) is is_named
