@@ -2,7 +2,9 @@
 
 import pytest
 
-from common.model.task import TaskState
+from common.model.mounts import Mount
+from common.model.service import UpdateConfig
+from common.model.task import ContainerSpec, TaskState
 from manager.orchestrator import update, update_steps
 from manager.orchestrator.reconcile_state import TaskPlan
 from tests.unit.manager.orchestrator.decisions import (
@@ -72,3 +74,31 @@ def test_of_two_new_tasks_in_a_slot_the_one_that_runs_is_kept(age):
     update_steps.advance(context(service), task_plan, lambda _: True)
     desired = {one.id: one.desired_state for one in task_plan.tasks()}
     assert desired == {runs.id: TaskState.RUNNING, prepares.id: TaskState.SHUTDOWN}
+
+
+VOLUME = Mount(type="volume", source="data", target="/data")
+
+
+@pytest.mark.parametrize(
+    ("order", "mounts", "old", "is_kept"),
+    [
+        pytest.param("start-first", (), unplaced(image="1"), True, id="start-first counts on it"),
+        pytest.param("stop-first", (), unplaced(image="1"), False, id="stop-first does not"),
+        pytest.param("start-first", (VOLUME,), unplaced(image="1"), False, id="both would write"),
+        pytest.param("start-first", (), unplaced(image="2"), False, id="an earlier attempt"),
+        pytest.param("stop-first", (), task("n1", "preparing", image="1"), True, id="on a node"),
+    ],
+)
+def test_an_old_task_without_a_node_is_kept_only_as_the_way_back(order, mounts, old, is_kept):
+    settings = {
+        "update": UpdateConfig(order=order),
+        "container_spec": ContainerSpec(image="1", mounts=mounts),
+    }
+    service = released("1+", "2", "3", state="updating", **settings)
+    [waiting] = tasks_of(service, [old])
+    task_plan = TaskPlan([waiting])
+    known = context(service, before=context(released("1+", **settings)))
+    update_steps.advance(known, task_plan, lambda _: True)
+    active = task_plan.slots()[1].active
+    assert [one.spec for one in active if one.id != waiting.id] == [service.spec.task_template]
+    assert (waiting in active) is is_kept

@@ -273,3 +273,42 @@ async def test_after_a_reboot_a_log_is_followed_once_the_container_runs_again(de
         seen = engine.container_state(TASK.id)
         manager.remove()
     assert seen.is_live is desired.to_run
+
+
+@pytest.mark.parametrize(
+    ("state", "reason", "boot_id", "starts_again"),
+    [
+        pytest.param(TaskState.RUNNING, Reason.NONE, "now", False, id="it has crashed"),
+        pytest.param(TaskState.STARTING, Reason.AWAITING_HEALTH, "now", False, id="at its start"),
+        pytest.param(TaskState.RUNNING, Reason.NONE, "", False, id="no boot id was reported"),
+        pytest.param(TaskState.RUNNING, Reason.NONE, "earlier", True, id="a reboot"),
+        pytest.param(TaskState.STARTING, Reason.AWAITING_FILES, "now", True, id="for new files"),
+        pytest.param(TaskState.STARTING, Reason.AWAITING_OWNER, "now", True, id="for its owner"),
+    ],
+)
+async def test_a_new_daemon_starts_an_ended_container_only_if_it_has_not_failed(
+    state, reason, boot_id, starts_again
+) -> None:
+    engine, may_start = FailingEngine(), asyncio.Event()
+    may_start.set()
+    await engine.create(TASK)
+    engine.exit(TASK.id, 143)
+    manager = TaskManager(
+        TASK,
+        replace(TASK.status, state=state, reason_code=reason.value, boot_id=boot_id),
+        engine,
+        ConcurrencyLimit(WORK_S),
+        LoopClock(),
+        lambda *_: None,
+        may_start=may_start,
+        fence=VolumeFence(engine, lambda _: None),
+        gate=engine,
+        boot_id="now",
+    )
+    async with asyncio.TaskGroup() as group:
+        group.create_task(manager.run())
+        await asyncio.sleep(1)
+        found = manager.status.state
+        manager.remove()
+    assert found is (TaskState.RUNNING if starts_again else TaskState.FAILED)
+    assert engine.started == [TASK.id] * starts_again
