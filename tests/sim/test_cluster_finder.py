@@ -1,7 +1,10 @@
 """The cluster finder is silent about what works, and each judge notices a planted bug."""
 
+from dataclasses import replace
+
 import pytest
 
+from common.reason_codes import NO_CAUSE
 from manager.api import stack_variables
 from manager.deployments import partial_rollbacks, pinned_versions
 from manager.dispatcher.liveness import liveness
@@ -10,6 +13,7 @@ from manager.orchestrator import (
     orchestrator,
     reconcile_state,
     replicated,
+    restart,
     stop_gate,
     update_steps,
 )
@@ -125,6 +129,19 @@ def place_on_silent_nodes(patch):
     patch.setattr(nodeset.NodeSet, "silent", none, raising=False)
 
 
+def update_all_at_once(patch):
+    rules_of = update_steps.rules_of
+    patch.setattr(update_steps, "rules_of", lambda one: replace(rules_of(one), parallelism=0))
+    patch.setattr(update_steps, "parallelism", lambda _: 0)
+    patch.setattr(stop_gate.StopGate, "obstacle", lambda *_: NO_CAUSE)
+
+
+def leave_a_crashed_replica_for_last(patch):
+    in_order = update_steps.in_update_order
+    patch.setattr(restart, "may_restart", lambda *_: False)
+    patch.setattr(update_steps, "in_update_order", lambda *given: in_order(*given)[::-1])
+
+
 def make_room_with_the_last_replica(patch):
     patch.setattr(stop_gate.StopGate, "has_other_replica", lambda *_: True)
 
@@ -217,6 +234,16 @@ PLANTED = [
     (
         kept_text("shutdown-beside-a-node-that-has-just-hung").replace("+4s shut", "+7s shut"),
         place_on_silent_nodes,
+        {outages.LATE},
+    ),
+    (
+        kept_text("global-batch-just-after-a-shutdown").replace("m1 w1 w2", "m1 w1 w2 w3"),
+        update_all_at_once,
+        {last_replica.BATCH},
+    ),
+    (
+        kept_text("global-replica-crashes-on-a-paused-node").replace("pause w1", "pause m1"),
+        leave_a_crashed_replica_for_last,
         {outages.LATE},
     ),
     (LAST_NODE, make_room_with_the_last_replica, {outages.LATE}),

@@ -77,8 +77,10 @@ def _judge_stop(history: History, run: Run, spec: Spec, at_s: float) -> Iterator
     motive = _motive(history, run, spec, at_s)
     if motive and _starts_first(spec) and (successors := _successors(history, run, at_s)):
         yield Finding(SUCCESSOR, at_s, f"{run} stops before {listed(successors)} serves")
-    # A global service has no slot on a node that was drained a moment ago.
-    suitable = suitable_nodes(spec, history.ends[history.step_at(at_s)])
+    # A global service has no slot on a node that was drained or shut down a moment ago.
+    faults = history.faults_within(at_s - _NOTICE_S, at_s) if spec.replicas is None else ()
+    gone = {fault.target for fault in faults if fault.verb == "shut-down" and fault.ended_s > at_s}
+    suitable = suitable_nodes(spec, history.ends[history.step_at(at_s)]) - gone
     staying = (other for other in recent + coming if other.machine in suitable)
     slots = spec.replicas or len({run.slot, *(other.slot for other in staying)})
     parallelism = spec.rollback_parallelism if "rollback" in spec.status else spec.parallelism
@@ -88,9 +90,6 @@ def _judge_stop(history: History, run: Run, spec: Spec, at_s: float) -> Iterator
         return
     if coming and not recent and motive:
         yield Finding(motive, at_s, f"{run} stops, while {listed(coming)} starts")
-    # A global service cannot wait for a node that has gone down since the stop before.
-    faults = history.faults_within(at_s - _NOTICE_S, at_s) if spec.replicas is None else ()
-    gone = {fault.target for fault in faults if fault.verb == "shut-down"}
     together = (other for other in recent if _is_same_batch(history, run, other, spec))
     batch = [other for other in together if other.machine not in gone]
     if batch and motive in (UPDATE, GLOBAL_UPDATE):

@@ -145,6 +145,8 @@ def _cost_s(
     runs = [run for run in history.runs_of(spec.service) if run.ended_s >= end.began_s]
     is_big = any("big" in run.release for run in runs)
     start_s = max(run.boot_s + run.stop_s for run in runs) + PULL_S * is_big
+    if fault.verb == "crash" and _ends_replica_on_paused_node(spec, end, fault, runs):
+        return start_s + _stop_first_s(history, spec, end, fault._replace(ended_s=end.at_s))
     if fault.verb == "crash":
         # An attempt has started on the replica's files, which keeps it until it has failed.
         is_hanging = any("unhealthy" in run.release and run.runs_at(fault.began_s) for run in runs)
@@ -178,6 +180,13 @@ def _cost_s(
     if _takes_spare_memory(history, spec, end, fault):
         return loss_s + _stop_first_s(history, spec, end, fault)
     return loss_s
+
+
+def _ends_replica_on_paused_node(spec: Spec, end: StepEnd, fault: Fault, runs: list[Run]) -> bool:
+    """Whether a global service has one replica less from then on, as that node takes no task."""
+    ended = (run for run in runs if abs(run.ended_s - fault.began_s) <= 0.1)
+    nodes = (end.nodes.get(run.machine) for run in ended)
+    return spec.replicas is None and any(node and not node.is_active for node in nodes)
 
 
 def _gets_successor_unnoticed(history: History, spec: Spec, fault: Fault) -> bool:
