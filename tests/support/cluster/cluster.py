@@ -7,6 +7,7 @@ import gc
 import itertools
 import logging
 import random
+import re
 import shlex
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
@@ -306,6 +307,6 @@ def _is_tie_in_shutdown(traceback: str) -> bool:
 
     The response has been sent by then. Virtual time makes such a tie likely.
     """
-    return (
-        "self._handler_waiter.set_result(None)\nasyncio.exceptions.InvalidStateError" in traceback
-    )
+    # Since Python 3.13, a line of markers follows the call.
+    tie = r"_handler_waiter\.set_result\(None\)[\s~^]+asyncio\.exceptions\.InvalidStateError"
+    return re.search(tie, traceback) is not None
