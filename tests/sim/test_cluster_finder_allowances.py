@@ -14,6 +14,7 @@ from manager.deployments.history import list_deployments
 from manager.dispatcher.assignments.stop_barrier import StopBarrier
 from manager.orchestrator import (
     graceful_drain,
+    node_reconnect,
     orchestrator,
     reconcile_state,
     replicated,
@@ -329,6 +330,10 @@ def keep_no_task_on_an_unheard_node(patch):
     patch.setattr(update_steps, "_old_tasks_to_keep", old_tasks_to_keep)
 
 
+def stop_the_tasks_of_a_returning_node(patch):
+    patch.setattr(node_reconnect, "_may_begin_again", lambda *_: False)
+
+
 def replace_no_task(patch):
     patch.setattr(update_steps, "_replace_next", lambda *_: NO_CAUSE)
 
@@ -437,8 +442,13 @@ PLANTED = {
     ),
     # outages._hangs_alone_at_home
     "a-hanging-release-outlasts-its-verdict": (
-        kept_text("hanging-release-while-the-home-is-down"),
+        kept_text("hanging-release-while-the-home-is-off"),
         go_back_a_minute_late,
+        outages.LATE,
+    ),
+    "the-old-task-has-kept-running": (
+        kept_text("hanging-release-while-the-home-is-down"),
+        stop_the_tasks_of_a_returning_node,
         outages.LATE,
     ),
     "the-home-is-not-yet-down": (
@@ -447,7 +457,7 @@ PLANTED = {
         outages.LATE,
     ),
     "the-old-task-is-not-yet-given-up": (
-        kept_text("hanging-release-while-the-home-is-down")
+        kept_text("hanging-release-while-the-home-is-off")
         .replace("+22s", "+8s")
         .replace("+40s", "+30s"),
         keep_no_task_on_an_unheard_node,

@@ -208,11 +208,12 @@ def _gets_successor_unnoticed(history: History, spec: Spec, fault: Fault) -> boo
 
 
 def _hangs_alone_at_home(history: History, spec: Spec, fault: Fault, runs: list[Run]) -> bool:
-    """Whether a hanging release has come when the home was down, and the old task given up.
+    """Whether a hanging release has come when the home was off, and the old task given up.
 
     One that comes before the end of the loss grace keeps the old task, however long the fault is.
     """
-    if spec.order != "start-first" or not has_local_data(spec) or fault.verb not in _LOSSES:
+    is_off = fault.verb in ("power-off", "shut-down")
+    if spec.order != "start-first" or not has_local_data(spec) or not is_off:
         return False
     later = (run for run in runs if run.started_s >= fault.ended_s)
     hanging = {run.release for run in later if "unhealthy" in run.release}
