@@ -157,9 +157,12 @@ def _has_run(context: ServiceContext, task_plan: TaskPlan) -> bool:
     service = context.service
     if is_proven(service) or is_rollback(service) or is_rebalancing(service):
         return True
+    since = started_at(service)
     for task in task_plan.tasks():
         runs = task.status.state is TaskState.RUNNING and should_run(task)
-        if (runs or has_exited(task)) and not is_outdated(context, task):
+        # A crash in an earlier update to the same spec has not met this one's failure action.
+        has_ended = has_exited(task) and task.created_at >= since
+        if (runs or has_ended) and not is_outdated(context, task):
             return True
     return any(failed_task(context, slot) for slot in task_plan.slots().values())
 

@@ -166,10 +166,14 @@ async def test_a_slot_gets_the_new_spec_if_the_old_image_is_gone(cluster):
     assert images(cluster) == ["web:2"] * 2
 
 
-async def test_an_update_is_completed_only_after_its_spec_has_run(cluster):
+@pytest.mark.parametrize("has_crashed_before", [False, True])
+async def test_an_update_is_completed_only_after_its_spec_has_run(cluster, has_crashed_before):
     rules = "--loss-grace 10m --update-failure-action rollback --mount src=data,dst=/data"
     async with placing_on(cluster, "w1"):
         await cluster.shoal(f"{CREATE} {rules} web:1")
+    if has_crashed_before:
+        await cluster.attempt("service update --image web:crashes web")
+        await cluster.until(lambda: state(cluster) == "rollback_completed", 60)
     await cluster["w1"].shut_down()
     async with asyncio.timeout(60):
         result = await cluster.attempt("service update --image web:crashes web")
