@@ -570,3 +570,22 @@ def test_only_a_lack_of_room_excuses_a_release_that_was_taken_back(change):
     assert list(scope.findings(history)) == []
     history.specs[:] = [dataclasses.replace(spec, **change) for spec in history.specs]
     assert [finding.kind for finding in scope.findings(history)] == [scope.CANCELLED]
+
+
+@pytest.mark.parametrize(("old", "new"), [("web:2-500", "web:2"), ("web:3-500", "web:3-crashes")])
+def test_only_the_same_errors_before_excuse_a_missing_rollback(old, new):
+    text = kept_text("errors-after-errors-beside-another-pipeline").replace(old, new)
+    assert judge(parse(text)).findings == []
+    history = record(parse(text.replace(" --rollback-on-failure", "")))
+    assert list(scope.findings(history)) == []
+    history.commands[2].request.options["--rollback-on-failure"] = ""
+    assert [finding.kind for finding in scope.findings(history)] == [scope.CANCELLED]
+
+
+@pytest.mark.parametrize(("machine", "asked"), [("m1", {"api:2", "api:3"}), ("w1", {"api:2"})])
+def test_only_a_hung_manager_lets_a_deployment_ship_a_later_edit(machine, asked):
+    text = kept_text("edit-while-the-manager-hangs")
+    text = text.replace("freeze m1", f"freeze {machine}").replace("thaw m1", f"thaw {machine}")
+    after_the_thaw = "+21s set compose.yaml: services.api.image = api:4\n+22s shoal service ls\n"
+    history = record(parse(text + after_the_thaw))
+    assert history.commands[1].releases_of("shop_api") == asked

@@ -91,7 +91,7 @@ class Spec:
 class Command:
     line: str
     request: Request
-    # A deployment that waits for its turn reads the checkout again, which others may have edited.
+    # Others may edit the checkout while a deployment waits for its turn, or for a hung manager.
     later_requests: tuple[Request, ...]
     is_restricted: bool
     asks_too_much: bool  # more memory than a machine has, or a label that none has

@@ -327,8 +327,8 @@ def _count(cluster: SimulatedCluster) -> dict[str, int]:
 def _command(event: Event, events: list[Event]) -> Command:
     line = event.action.arguments()[-1]
     assert event.exit_code is not None
-    has_queued = "Note: waiting for deployment" in event.output
-    later = (one for one in events if has_queued and event.began_s < one.began_s <= event.ended_s)
+    read_s = _last_reading_s(event, events)
+    later = (one for one in events if event.began_s < one.began_s <= read_s)
     return Command(
         line=line,
         request=read_request(line, event.compose_file),
@@ -340,6 +340,15 @@ def _command(event: Event, events: list[Event]) -> Command:
         exit_code=event.exit_code,
         output=event.output,
     )
+
+
+def _last_reading_s(event: Event, events: list[Event]) -> float:
+    """Return until when the command may read the checkout. It asks a manager first."""
+    if "Note: waiting for deployment" in event.output:
+        return event.ended_s
+    hangs = (one for one in _faults(events) if one.verb == "freeze" and one.target.startswith("m"))
+    thaws_s = [one.ended_s for one in hangs if one.touches(event.began_s, event.began_s)]
+    return min(max(thaws_s, default=event.began_s), event.ended_s)
 
 
 def _faults(events: list[Event]) -> Iterator[Fault]:

@@ -118,6 +118,8 @@ def _of_cancelled(history: History, command: Command) -> Iterator[Finding]:
             continue
         if is_sound(spec) and _has_lacked_room(history, service, release):
             continue  # it has failed by itself
+        if _keeps_earlier_errors(history, command, service):
+            continue  # it is unverified, and has not failed
         is_left_broken = spec.release == release and not is_sound(spec)
         if is_good and is_accepted and is_sound(spec):
             text = f"after {later[0]}, {release} of {command} does not start"
@@ -131,6 +133,13 @@ def _has_lacked_room(history: History, service: str, release: str) -> bool:
     """Whether `release` had to start first, and found no node to the last."""
     specs = [spec for spec in history.specs_of(service) if spec.release == release]
     return any(spec.may_lack_room and "no suitable node" in spec.message for spec in specs[-1:])
+
+
+def _keeps_earlier_errors(history: History, command: Command, service: str) -> bool:
+    """Whether the release answers with errors, as all tasks did right before it."""
+    before = [run.release for run in history.runs_of(service) if run.runs_at(command.began_s)]
+    releases = [command.request.releases[service], *before]
+    return bool(before) and all("500" in release for release in releases)
 
 
 def _has_way_back(history: History, command: Command, service: str) -> bool:
