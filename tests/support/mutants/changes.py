@@ -3,7 +3,7 @@
 import ast
 import copy
 import random
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 
@@ -60,14 +60,21 @@ def find_mutants(path: str, source: str, lines: Collection[int]) -> list[Mutant]
 
 
 def draw_sample(mutants: list[Mutant], count: int, seed: int) -> list[Mutant]:
-    """Return one mutant each of `count` lines, or of all if there are fewer."""
+    """Return one mutant each of `count` lines, or of all if there are fewer.
+
+    Each line draws its lot by its own text, so a mend elsewhere does not replace the sample.
+    """
     by_line = defaultdict(list)
     for mutant in sorted(mutants):
         by_line[mutant.path, mutant.line].append(mutant)
-    rng = random.Random(seed)
-    lines = list(by_line.values())
-    rng.shuffle(lines)
-    return sorted(rng.choice(choices) for choices in lines[:count])
+    seen = Counter[tuple[str, str]]()
+    lots = []
+    for (path, _), choices in by_line.items():
+        text = choices[0].source_line.strip()
+        seen[path, text] += 1
+        rng = random.Random(f"{seed} {path} {seen[path, text]} {text}")
+        lots.append((rng.random(), rng.choice(choices)))
+    return sorted(mutant for _, mutant in sorted(lots)[:count])
 
 
 def with_switches(source: str, mutants: Mapping[int, Mutant]) -> str:

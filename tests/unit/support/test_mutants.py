@@ -57,6 +57,15 @@ def test_the_seed_decides_the_sample():
     assert [mutant.line for mutant in draw_sample(mutants, 99, seed=1)] == list(range(2, 40))
 
 
+def test_a_new_line_replaces_at_most_one_mutant_of_the_sample():
+    def drawn(first_lines):
+        body = first_lines + "".join(f"    a{number} = b or c\n" for number in range(50))
+        mutants = find_mutants(MODULE, "def f():\n" + body, range(99))
+        return {mutant.line_with(mutant.wrong) for mutant in draw_sample(mutants, 10, seed=1)}
+
+    assert len(drawn("") - drawn("    d = not e\n")) <= 1
+
+
 def test_new_lines_may_be_committed_edited_or_untracked_but_not_just_moved(tmp_path):
     commit(tmp_path, {"a.py": "1\n2\n3\n4\n", "b.py": IS_ON})
     (tmp_path / "b.py").rename(tmp_path / "moved.py")
