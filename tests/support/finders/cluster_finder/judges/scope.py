@@ -139,7 +139,7 @@ def _keeps_earlier_errors(history: History, command: Command, service: str) -> b
     """Whether the release answers with errors, as all tasks did right before it."""
     before = [run.release for run in history.runs_of(service) if run.runs_at(command.began_s)]
     releases = [command.request.releases[service], *before]
-    return bool(before) and all("500" in release for release in releases)
+    return bool(before) and all(release.endswith("500") for release in releases)
 
 
 def _has_way_back(history: History, command: Command, service: str) -> bool:
