@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from common.model.service import Revision, Service, ServiceSpec
+from common.model.service import Service, ServiceSpec
 from common.model.task import Task, TaskState
 from manager.orchestrator import task_watch, update
 from manager.orchestrator.global_services import meets_constraints
@@ -70,13 +70,13 @@ def with_earlier_proof(context: ServiceContext, task_plan: TaskPlan) -> Service:
     # Without any mark, the revision that most replicas have served with is the best that is known.
     needed = max(len(slots), 1) if revisions.last_proven(service) else 1
     best = None
-    for revision, spec in unmarked:
+    for number, spec in unmarked:
         count = sum(
-            any(_has_served(context, task_plan, slot, t, spec) for t in _since(revision, slot))
+            any(_has_served(context, task_plan, slot, task, spec) for task in slot.tasks)
             for slot in slots
         )
         if count >= needed:
-            best, needed = (revision.number, spec), count + 1
+            best, needed = (number, spec), count + 1
     if best is None:
         return service
     number, spec = best
@@ -109,19 +109,14 @@ def without_refuted_proof(context: ServiceContext, task_plan: TaskPlan) -> Servi
     return service
 
 
-def _unmarked(service: Service) -> Iterator[tuple[Revision, ServiceSpec]]:
+def _unmarked(service: Service) -> Iterator[tuple[int, ServiceSpec]]:
     """Yield the earlier revisions since the last proven one that had other tasks, newest first."""
     for revision in reversed(service.revisions):
         if revision.proven_at:
             return
         spec = revisions.spec_at_revision(service, revision.number)
         if not revisions.has_same_tasks(spec, service.spec):
-            yield revision, spec
-
-
-def _since(revision: Revision, slot: Slot) -> Iterator[Task]:
-    """Yield the tasks that had not ended before `revision`, as in an earlier try of its spec."""
-    return (t for t in slot.tasks if not t.status.state.has_ended or t.updated_at >= revision.at)
+            yield revision.number, spec
 
 
 def _has_served(

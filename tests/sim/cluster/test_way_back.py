@@ -46,15 +46,14 @@ async def test_a_fix_for_a_hanging_release_is_rolled_back_to_the_one_that_worked
     await cluster.until(lambda: cluster.running("web") == old, 5)
 
 
-async def test_a_release_that_was_taken_back_is_no_way_back_before_it_has_run_again(cluster):
+async def test_a_revert_that_is_overtaken_before_it_has_run_again_is_the_way_back(cluster):
     rules = "--update-failure-action rollback --mount src=data,dst=/data"
     async with placing_on(cluster, "w1"):
         await cluster.shoal(f"{CREATE} {rules} web:1")
-    await cluster.shoal("service update --image web:2 web")
     await asyncio.sleep(10)
-    await cluster.shoal("service rollback web")
+    await cluster.shoal("service update --image web:2 web")
     await cluster["w1"].shut_down()
-    for image in ("web:2", "web:crashes"):
+    for image in ("web:1", "web:crashes"):
         await cluster.shoal(f"{UPDATE} --image {image} web")
         await asyncio.sleep(2)
     await cluster["w1"].start()

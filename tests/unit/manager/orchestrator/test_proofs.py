@@ -116,7 +116,6 @@ def test_some_slots_of_a_large_service_prove_nothing(function):
 
 
 ONE, TWO = task(image="1"), task(image="2")
-STOPPED_TWO = past(image="2", ran_s=60, age=40)  # later revisions are 35 seconds old
 # Case -> the revisions, the state of the update, the slots, and the proven images afterwards
 EARLIER = {
     "it serves": ("1 2", "updating", [ONE, STARTS], ["1"]),
@@ -128,14 +127,6 @@ EARLIER = {
     "of equals, the newer one": ("1 2 3", "updating", [ONE, TWO], ["2"]),
     "a mark needs all replicas": ("1+ 2 3", "updating", [ONE, TWO], ["1"]),
     "all that have a node": ("1+ 2 3", "updating", [TWO, unplaced()], ["1", "2"]),
-    "it served in an earlier try": ("1+ 2 3", "updating", [[STOPPED_TWO, STARTS]], ["1"]),
-    "it was stopped as the revision began": (
-        "1+ 2 3",
-        "updating",
-        [[past(image="2", ran_s=60, age=35), STARTS]],
-        ["1", "2"],
-    ),
-    "it serves since an earlier try": ("1+ 2 3", "updating", [task(image="2", age=40)], ["1", "2"]),
     "a later one has a mark": ("1 2+ 3", "updating", [ONE], ["2"]),
     "the current spec gets none this way": ("1 2 1", "updating", [ONE], []),
 }
