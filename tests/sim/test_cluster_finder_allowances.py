@@ -589,3 +589,13 @@ def test_only_a_hung_manager_lets_a_deployment_ship_a_later_edit(machine, asked)
     after_the_thaw = "+21s set compose.yaml: services.api.image = api:4\n+22s shoal service ls\n"
     history = record(parse(text + after_the_thaw))
     assert history.commands[1].releases_of("shop_api") == asked
+
+
+@pytest.mark.parametrize(("later_s", "has_loss_grace"), [(1, False), (0, True)])
+def test_a_task_on_a_silent_node_is_awaited_for_the_whole_loss_grace(later_s, has_loss_grace):
+    history = record(parse(kept_text("new-global-task-starts-on-a-lost-node")))
+    assert list(last_replica.findings(history)) == []
+    history.faults = [one._replace(began_s=one.began_s + later_s) for one in history.faults]
+    change = {"has_loss_grace": has_loss_grace}
+    history.specs[:] = [dataclasses.replace(spec, **change) for spec in history.specs]
+    assert [one.kind for one in last_replica.findings(history)] == [last_replica.GLOBAL_UPDATE]

@@ -21,6 +21,7 @@ KINDS = (SCALING, UPDATE, GLOBAL_UPDATE, NODE_CHANGE, BATCH, SUCCESSOR)
 _NOTICE_S = 3  # the leader may not know what has happened so shortly before a stop
 _SIGNAL_S = 10  # a task gets no more visitors at most so long before its stop signal
 _BATCH_S = 1.5
+_LOST_S = 12  # the two heartbeats that a node misses at least, and the default loss grace
 _FORCED = ("stack stop", "stack rm", "stack kill", "service rm", "swarm leave", "volume move")
 
 
@@ -73,7 +74,8 @@ def _is_forced(history: History, run: Run, spec: Spec, at_s: float) -> bool:
 def _judge_stop(history: History, run: Run, spec: Spec, at_s: float) -> Iterator[Finding]:
     others = [other for other in history.runs_of(run.service) if other.slot != run.slot]
     recent = [other for other in others if other.serves_within(at_s - _NOTICE_S, at_s)]
-    coming = [other for other in others if _is_coming(other, at_s)]
+    starting = (other for other in others if _is_coming(other, at_s))
+    coming = [other for other in starting if not _is_given_up(history, other, spec, at_s)]
     motive = _motive(history, run, spec, at_s)
     if motive and _starts_first(spec) and (successors := _successors(history, run, at_s)):
         yield Finding(SUCCESSOR, at_s, f"{run} stops before {listed(successors)} serves")
@@ -130,6 +132,13 @@ def _successors(history: History, run: Run, at_s: float) -> list[Run]:
 def _is_coming(run: Run, at_s: float) -> bool:
     is_booting = run.is_sound and run.runs_at(at_s) and at_s < run.started_s + run.boot_s
     return is_booting and run.signal_s > at_s + _BATCH_S
+
+
+def _is_given_up(history: History, run: Run, spec: Spec, at_s: float) -> bool:
+    """Whether the node of `run` has been silent for the whole default loss grace."""
+    faults = (fault for fault in history.faults if fault.target == run.machine)
+    is_lost = any(one.began_s <= at_s - _LOST_S and at_s < one.ended_s for one in faults)
+    return is_lost and not spec.has_loss_grace
 
 
 def _has_home(spec: Spec) -> bool:
