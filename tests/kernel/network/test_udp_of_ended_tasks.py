@@ -112,3 +112,16 @@ async def test_the_connections_of_living_tasks_and_of_the_node_stay(make_lab: Ma
     assert await tracked() == [False, True, True, True]
     await lab.restart(node)
     assert await tracked() == [False, True, True, True]
+
+
+async def test_a_container_that_is_disconnected_leaves_no_connection(make_lab: MakeLab) -> None:
+    lab = await make_lab(1)
+    service = await game(lab, PORT)
+    (node,) = lab.nodes
+    await service.add(node, "10.0.1.11")
+    old = await node.networks.open_sandbox(spec("old", "10.0.1.10"))
+    await push(old.netns)
+    await node.networks.set_attachments(old.id, ())
+    await flush_stale_flows(node.networks)
+    async with client_of(lab, node) as client:
+        assert await say(client) == "game.11"

@@ -178,6 +178,19 @@ async def test_a_rollback_keeps_a_variable_that_another_service_has_got(cluster,
     assert keys() == ["second", "second"]
 
 
+async def test_an_overtaken_variable_that_no_other_service_has_got_is_rolled_back(cluster):
+    def file(web):
+        return {"web": {"image": f"web:{web}", "environment": ["KEY=$KEY"]}, "docs": shop()["docs"]}
+
+    cluster.write({".env": "KEY=first"})
+    await deploy(cluster, "shop", file(1))
+    await cluster.shoal("stack env set --detach shop KEY=second")
+    await deploy(cluster, "--rollback-on-failure shop web", file("broken"), code=1)
+    assert await cluster.settle()
+    assert only_process(cluster, "shop_web").env["KEY"] == "first"
+    assert "first" in await output_of(cluster, "stack env get shop KEY")
+
+
 async def test_a_carried_service_keeps_the_rights_of_its_sender(cluster):
     file = shop(web=2, worker=2, migrate="slow")
     file["worker"]["cap_add"] = ["SYS_ADMIN"]

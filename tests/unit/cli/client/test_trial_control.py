@@ -130,6 +130,14 @@ def test_a_stop_says_when_the_socket_has_moved(monkeypatch, linked: str) -> None
     assert ("The socket now leads to" in said) == (linked == "m2")
 
 
+def test_a_supervisor_that_does_not_name_the_socket_has_not_moved_it(monkeypatch) -> None:
+    os.makedirs(trial_cluster.directory())
+    state = {"Machines": [{"Name": "m1", "IsRunning": False}], "Ports": []}
+    monkeypatch.setattr(trial_control, "ask", lambda *_, **__: state)
+    said = CliRunner().invoke(shoal, ["dev", "stop", "m1"])
+    assert (said.exit_code, "socket" in said.output) == (0, False)
+
+
 def test_a_silent_daemon_has_its_log_in_its_machines_directory() -> None:
     directory = Path(trial_cluster.directory())
     directory.mkdir(parents=True)

@@ -103,6 +103,22 @@ def test_the_end_of_the_watch_after_a_crash_gets_a_pass():
     assert prove(slots, {"state": "completed"})[1].wake_at == ago(-4)
 
 
+@pytest.mark.parametrize(("image", "is_proven"), [("1", True), ("2", False)])
+def test_only_a_revision_with_the_same_tasks_inherits_the_proof(image, is_proven):
+    service = released("1+")
+    spec = replace(with_image(service.spec, image), labels={"team": "a"})
+    changed = revisions.with_new_revision(service, spec, "update", ago(0))
+    assert revisions.is_proven(changed) is is_proven
+
+
+@pytest.mark.parametrize(("images", "is_proven"), [("1+ 2", True), ("1 2+", False)])
+def test_a_rollback_has_the_proof_of_its_target(images, is_proven):
+    service = released(*images.split())
+    target = with_image(service.spec, "1")
+    changed = revisions.with_restored_revision(service, target, "rollback", ago(0))
+    assert revisions.is_proven(changed) is is_proven
+
+
 def test_a_proof_keeps_its_time():
     service = released("1+")
     assert decide(proofs.with_current_proof, service, [SERVES])[0] is service

@@ -102,3 +102,13 @@ def test_an_old_task_without_a_node_is_kept_only_as_the_way_back(order, mounts, 
     active = task_plan.slots()[1].active
     assert [one.spec for one in active if one.id != waiting.id] == [service.spec.task_template]
     assert (waiting in active) is is_kept
+
+
+@pytest.mark.parametrize(
+    ("ended", "goes_on"), [("completed", "updating"), ("rollback_completed", "rollback_started")]
+)
+def test_an_old_task_that_turns_up_later_continues_what_has_ended(ended, goes_on):
+    service = released("1", "2+", state=ended, replicas=2)
+    task_plan = TaskPlan(tasks_of(service, [task(), task("n2", image="1")]))
+    advanced = update_steps.advance(context(service), task_plan, lambda _: True)
+    assert update.state_of(advanced) == goes_on

@@ -88,6 +88,12 @@ def test_a_change_of_leader_neither_repeats_nor_fails_a_deployment(deploy):
     assert posted[0]["After"] == 3
 
 
+def test_a_single_service_is_not_sent_again_after_a_conflict_that_no_deployment_caused(deploy):
+    conflict = ApiError(409, "port 80 is in use")
+    said, posted = deploy(conflict, flags=["s", "web"], history={"Release": "0.8.0"})
+    assert (said.exception, len(posted)) == (conflict, 1)
+
+
 @pytest.mark.parametrize(
     ("answers", "text"),
     [
