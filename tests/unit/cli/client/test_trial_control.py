@@ -132,7 +132,8 @@ def test_a_stop_says_when_the_socket_has_moved(monkeypatch, linked: str) -> None
 
 def test_a_supervisor_that_does_not_name_the_socket_has_not_moved_it(monkeypatch) -> None:
     os.makedirs(trial_cluster.directory())
-    state = {"Machines": [{"Name": "m1", "IsRunning": False}], "Ports": []}
+    machines = [{"Name": name, "IsRunning": name == "m2"} for name in ("m1", "m2")]
+    state = {"Machines": machines, "Ports": []}
     monkeypatch.setattr(trial_control, "ask", lambda *_, **__: state)
     said = CliRunner().invoke(shoal, ["dev", "stop", "m1"])
     assert (said.exit_code, "socket" in said.output) == (0, False)
