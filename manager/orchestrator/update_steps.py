@@ -193,7 +193,7 @@ def _replace_next(
     for slot in in_update_order(context, waiting):
         if free <= 0 and not group_turns.is_urgent(context, task_plan, slot):
             continue
-        if _is_going_back(context, slot) and slot.active[0].id in task_plan.added:
+        if _is_going_back(context, slot) and slot.active[0].created_at == context.now:
             task_plan.schedule_wakeup(context.now + _NEXT_PASS)  # its successor has to be younger
             free -= 1
             continue

@@ -112,3 +112,14 @@ def test_an_old_task_that_turns_up_later_continues_what_has_ended(ended, goes_on
     task_plan = TaskPlan(tasks_of(service, [task(), task("n2", image="1")]))
     advanced = update_steps.advance(context(service), task_plan, lambda _: True)
     assert update.state_of(advanced) == goes_on
+
+
+@pytest.mark.parametrize(("age", "count"), [(0, 1), (1, 2)])
+def test_the_next_attempt_is_younger_than_the_task_that_went_back(age, count):
+    """With stop-first, only the older task of a slot starts. Of two equals, both might."""
+    service = released("1+", "2", state="updating")
+    slot = [past("", "shutdown", age=5), unplaced(image="1", age=age)]
+    task_plan = TaskPlan(tasks_of(service, [slot]))
+    known = context(service, before=context(released("1+")))
+    update_steps.advance(known, task_plan, lambda _: True)
+    assert len(task_plan.slots()[1].active) == count
