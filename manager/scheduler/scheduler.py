@@ -608,13 +608,16 @@ class Scheduler:
             tx.put(replace(task, status=replace(task.status.with_cause(cause), timestamp=now)))
 
     def _lacks_old_size(self, view: View, task: Task, cause: Cause) -> bool:
-        """Whether `_stops_first` cannot tell yet: the old task is starting, or unmeasured."""
+        """Whether `_stops_first` cannot tell yet: an old task is starting, or unmeasured."""
         if cause.reason is not Reason.NO_ROOM or self._reports is None:
             return False
         old = predecessor(view, task)
         if old is None or not old.desired_state.to_run or waits_for_predecessor(view, task):
             return False
-        return not estimate_room(view, self._nodes, task).runs_beside
+        # A task that a drain has started takes the place of `old` once it runs.
+        states = (other.status.state for other in view.find(Task, slot=task_slot_key(task)))
+        is_starting = any(state.on_node and state < _RUNNING for state in states)
+        return is_starting or not estimate_room(view, self._nodes, task).runs_beside
 
     def _stops_first(self, view: View, task: Task, cause: Cause) -> bool:
         """Whether the old task has to make room for `task`, because no other one is doing so."""
