@@ -615,7 +615,8 @@ class Scheduler:
         if old is None or not old.desired_state.to_run or waits_for_predecessor(view, task):
             return False
         # A task that a drain has started takes the place of `old` once it runs.
-        states = (other.status.state for other in view.find(Task, slot=task_slot_key(task)))
+        slot = view.find(Task, slot=task_slot_key(task))
+        states = (other.status.state for other in slot if other.desired_state.to_run)
         is_starting = any(state.on_node and state < _RUNNING for state in states)
         return is_starting or not estimate_room(view, self._nodes, task).runs_beside
 
