@@ -179,7 +179,9 @@ class _Recorder:
             return
         self._version = view.version
         services = (service for service in view.all(Service) if service.spec.name != PROXY)
-        specs = {one.spec.name: _spec(one, self._now(), self._lost) for one in services}
+        # A removed service stays in the store, unseen, while a node that is down has a task of it.
+        kept = (s for s in services if not s.pending_delete or self._cluster.running(s.spec.name))
+        specs = {one.spec.name: _spec(one, self._now(), self._lost) for one in kept}
         self.history.specs += [
             spec for name, spec in specs.items() if spec != self._specs.get(name)
         ]
