@@ -107,7 +107,9 @@ def _scale_down(
 ) -> None:
     """Empty the surplus among `slots`, as far as the gate allows."""
     if _uses_slot_numbers(context.service):
-        surplus = sorted(slots, key=_number)[replicas:]
+        # A slot that `stack start` has left out would be refilled before the lower ones.
+        stopped = [s for s in task_plan.slots().values() if _is_still_stopped(context, s)]
+        surplus = sorted(slots, key=_number)[replicas:] + stopped
     else:
         keys = spread_descriptors(context.service.spec.task_template.placement)
         # Slot 1 runs at the home of the volumes.
@@ -126,6 +128,10 @@ def _scale_down(
         gate.record_stop(slot)
         for task in slot.tasks:
             task_plan.set_desired_state(task, TaskState.REMOVE)
+
+
+def _is_still_stopped(context: ServiceContext, slot: Slot) -> bool:
+    return restart.has_lost_its_task(context, slot) and slot.latest_task.was_stopped
 
 
 def _uses_slot_numbers(service: Service) -> bool:
