@@ -156,7 +156,7 @@ class Supervisor:
         if swarm["LocalNodeState"] != "active":  # the user may have removed its node
             return bool(swarm["LocalNodeState"] != "pending")
         nodes = self._cluster.nodes(self._cluster.leader())
-        if _was_removed(swarm, nodes):  # until it knows, it could get the socket
+        if _was_removed(swarm, nodes):  # it reports `active` until a manager refuses it
             return False
         return all(n["Status"]["State"] == "ready" for n in nodes if n["ID"] == swarm["NodeID"])
 
@@ -249,7 +249,7 @@ def _manager_ids(swarm: dict[str, Any]) -> set[str]:
 
 
 def _was_removed(swarm: dict[str, Any], nodes: Sequence[dict[str, Any]]) -> bool:
-    """Whether a machine has joined the cluster of `nodes`, but is not one of them."""
+    """Whether the machine's node was removed from the cluster of `nodes`."""
     ids = {node["ID"] for node in nodes}
     return swarm["NodeID"] not in ids and not ids.isdisjoint(_manager_ids(swarm))
 

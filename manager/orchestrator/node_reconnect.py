@@ -127,10 +127,9 @@ def _has_new_spec(service: Service, successors: list[Task]) -> bool:
 
 
 def _may_begin_again(view: View, task: Task, node: Node) -> bool:
-    """Whether the update loses nothing if it replaces `task` later, in its turn.
+    """Whether the old task can stay, because no successor has a node or has failed.
 
-    It would lose the start of a successor, or its failure. And after a reboot, `task` could start
-    on files that the new spec has upgraded.
+    After a reboot it cannot, because it could start on files that the new spec has upgraded.
     """
     slot = view.find(Task, slot=(task.service_id, slot_key(task)))
     later = (other for other in slot if other.created_at > task.created_at)

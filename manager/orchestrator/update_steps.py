@@ -160,7 +160,7 @@ def _has_run(context: ServiceContext, task_plan: TaskPlan) -> bool:
     since = started_at(service)
     for task in task_plan.tasks():
         runs = task.status.state is TaskState.RUNNING and should_run(task)
-        # A crash in an earlier update to the same spec has not met this one's failure action.
+        # Only tasks of this update count, or a crash of an earlier attempt would complete it.
         has_ended = has_exited(task) and task.created_at >= since
         if (runs or has_ended) and not is_outdated(context, task):
             return True

@@ -608,13 +608,13 @@ class Scheduler:
             tx.put(replace(task, status=replace(task.status.with_cause(cause), timestamp=now)))
 
     def _lacks_old_size(self, view: View, task: Task, cause: Cause) -> bool:
-        """Whether `_stops_first` cannot tell yet: an old task is starting, or unmeasured."""
+        """Whether to check again later, because an old task's memory use is not known yet."""
         if cause.reason is not Reason.NO_ROOM or self._reports is None:
             return False
         old = predecessor(view, task)
         if old is None or not old.desired_state.to_run or waits_for_predecessor(view, task):
             return False
-        # A task that a drain has started takes the place of `old` once it runs.
+        # After a drain, the slot can have a second old task that is still starting.
         slot = view.find(Task, slot=task_slot_key(task))
         states = (other.status.state for other in slot if other.desired_state.to_run)
         is_starting = any(state.on_node and state < _RUNNING for state in states)
