@@ -599,3 +599,10 @@ def test_a_task_on_a_silent_node_is_awaited_for_the_whole_loss_grace(later_s, ha
     change = {"has_loss_grace": has_loss_grace}
     history.specs[:] = [dataclasses.replace(spec, **change) for spec in history.specs]
     assert [one.kind for one in last_replica.findings(history)] == [last_replica.GLOBAL_UPDATE]
+
+
+def test_only_a_manager_may_go_on_writing_while_it_shuts_down():
+    history = record(parse(kept_text("shutdown-of-a-promoted-node")))
+    assert list(data.findings(history)) == []
+    history.commands[1].request.arguments[:] = ["w2"]
+    assert [finding.kind for finding in data.findings(history)] == [data.TWO_WRITERS]

@@ -47,10 +47,18 @@ def _may_overlap(history: History, overlap: Overlap) -> bool:
 def _silences(history: History, fault: Fault, machine: str) -> bool:
     """Whether the leader cannot hear the machine."""
     if fault.target == machine:  # one that shuts down is heard, unless the quorum may depend on it
-        return fault.verb != "shut-down" or machine.startswith("m")
+        return fault.verb != "shut-down" or _may_be_manager(history, machine, fault.began_s)
     nodes = history.end_before(fault.began_s).nodes
     managers = [name for name, node in nodes.items() if node.is_manager]
     return fault.verb == "cut-off" and managers == [fault.target]
+
+
+def _may_be_manager(history: History, machine: str, at_s: float) -> bool:
+    end = history.end_before(at_s)
+    requests = (command.request for command in history.commands_within(end.at_s, at_s))
+    if any(one.command == "node promote" and machine in one.arguments for one in requests):
+        return True
+    return machine in end.nodes and end.nodes[machine].is_manager
 
 
 def _latest_writes(history: History, end: StepEnd) -> list[Write]:
