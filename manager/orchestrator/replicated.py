@@ -107,9 +107,7 @@ def _scale_down(
 ) -> None:
     """Empty the surplus among `slots`, as far as the gate allows."""
     if _uses_slot_numbers(context.service):
-        # A slot that `stack start` has left out would be refilled before the lower ones.
-        stopped = [s for s in task_plan.slots().values() if _is_still_stopped(context, s)]
-        surplus = sorted(slots, key=_number)[replicas:] + stopped
+        surplus = sorted(slots, key=_number)[replicas:]
     else:
         keys = spread_descriptors(context.service.spec.task_template.placement)
         # Slot 1 runs at the home of the volumes.
@@ -121,6 +119,12 @@ def _scale_down(
             pack=extensions.parse_stored(context.service.spec).pack,
             presence_of=lambda key: _worth(context, task_plan.slots()[key]),
         )
+    if _uses_slot_numbers(context.service) or _has_home(context.service):
+        # A slot that `stack start` has left out would be refilled before the lower ones.
+        gone = {slot.key for slot in surplus}
+        highest = max((_number(slot) for slot in slots if slot.key not in gone), default=0)
+        higher = (slot for slot in task_plan.slots().values() if _number(slot) > highest)
+        surplus += [slot for slot in higher if _is_still_stopped(context, slot)]
     gate = StopGate(context, task_plan, Motive.REMOVE)
     for slot in sorted(surplus, key=lambda slot: serves(context, slot)):
         if replicas and gate.obstacle(slot):

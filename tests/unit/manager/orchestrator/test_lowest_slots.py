@@ -2,6 +2,7 @@
 
 import pytest
 
+from common.model.mounts import Mount
 from common.model.task import TaskState
 from manager.orchestrator.reconcile_state import TaskPlan, should_run
 from manager.orchestrator.replicated import plan_replicas
@@ -9,6 +10,8 @@ from tests.support import build
 from tests.unit.manager.orchestrator.decisions import context, past, task, tasks_of
 
 NUMBERED, PLAIN = "web:{{.Task.Slot}}", "web:1"
+VOLUME = Mount(type="volume", source="data", target="/data")
+STOPPED = past("n1", was_stopped=True)
 
 
 def slots_after_pass(image, slots, *, evicts_first):
@@ -39,3 +42,21 @@ def test_a_higher_slot_that_has_long_since_taken_the_place_keeps_it():
 def test_a_lost_slot_comes_before_one_that_was_scaled_away_during_a_stop(image):
     slots = [task("lost"), past("n2", was_stopped=True)]
     assert slots_after_pass(image, slots, evicts_first=True) == [1]
+
+
+@pytest.mark.parametrize(
+    ("options", "slots", "removed"),
+    [
+        ({"image": NUMBERED}, [task("n1"), task("n2"), STOPPED], [2, 3]),
+        ({"mounts": (VOLUME,)}, [task("n1"), task("n2"), STOPPED], [2, 3]),
+        ({"image": PLAIN}, [task("n1"), task("n2"), STOPPED], [2]),
+        ({"image": NUMBERED}, [STOPPED, task("n1"), task("n2")], [3]),
+        ({"image": NUMBERED}, [task("n1"), task("n2"), past("n1")], [2]),
+    ],
+)
+def test_scaling_down_removes_higher_stopped_slots_if_the_numbers_matter(options, slots, removed):
+    service = build.service(replicas=1, **options)
+    task_plan = TaskPlan(tasks_of(service, slots))
+    plan_replicas(context(service), task_plan)
+    gone = (task for task in task_plan.tasks() if task.desired_state is TaskState.REMOVE)
+    assert sorted(task.slot for task in gone) == removed
