@@ -3,7 +3,7 @@
 import pytest
 
 from common.model.mounts import Mount
-from common.model.task import TaskState
+from common.model.task import ContainerSpec, TaskState
 from manager.orchestrator.reconcile_state import TaskPlan, should_run
 from manager.orchestrator.replicated import plan_replicas
 from tests.support import build
@@ -11,6 +11,7 @@ from tests.unit.manager.orchestrator.decisions import context, past, task, tasks
 
 NUMBERED, PLAIN = "web:{{.Task.Slot}}", "web:1"
 VOLUME = Mount(type="volume", source="data", target="/data")
+WITH_HOME = ContainerSpec(image=PLAIN, mounts=(VOLUME,))
 STOPPED = past("n1", was_stopped=True)
 
 
@@ -48,7 +49,7 @@ def test_a_lost_slot_comes_before_one_that_was_scaled_away_during_a_stop(image):
     ("options", "slots", "removed"),
     [
         ({"image": NUMBERED}, [task("n1"), task("n2"), STOPPED], [2, 3]),
-        ({"mounts": (VOLUME,)}, [task("n1"), task("n2"), STOPPED], [2, 3]),
+        ({"container_spec": WITH_HOME}, [task("n1"), task("n2"), STOPPED], [2, 3]),
         ({"image": PLAIN}, [task("n1"), task("n2"), STOPPED], [2]),
         ({"image": NUMBERED}, [STOPPED, task("n1"), task("n2")], [3]),
         ({"image": NUMBERED}, [task("n1"), task("n2"), past("n1")], [2]),
