@@ -606,3 +606,10 @@ def test_only_a_manager_may_go_on_writing_while_it_shuts_down():
     assert list(data.findings(history)) == []
     history.commands[1].request.arguments[:] = ["w2"]
     assert [finding.kind for finding in data.findings(history)] == [data.TWO_WRITERS]
+
+
+def test_a_service_whose_deployed_replicas_have_served_has_a_way_back():
+    history = record(parse(kept_text("no-way-back-to-replicas-that-never-fitted")))
+    assert list(scope.findings(history)) == []
+    history.specs[:] = [dataclasses.replace(spec, replicas=2) for spec in history.specs]
+    assert [finding.kind for finding in scope.findings(history)] == [scope.CANCELLED]

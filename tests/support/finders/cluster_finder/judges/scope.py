@@ -152,9 +152,7 @@ def _has_way_back(history: History, command: Command, service: str) -> bool:
         return True
     ends = [end for end in history.ends if end.at_s <= command.began_s]
     is_partial = not command.request.stack
-    return is_partial and any(_serves_fully(history, service, end) for end in ends)
-
-
-def _serves_fully(history: History, service: str, end: StepEnd) -> bool:
-    spec = history.spec(service, end.at_s)
-    return spec is not None and len(history.serving(service, end.at_s)) >= (spec.replicas or 1)
+    most = max((len(history.serving(service, end.at_s)) for end in ends), default=0)
+    # A later scaling does not count, because a rollback would bring back the deployed replicas.
+    deployed = (history.spec(service, deployment.ended_s) for deployment in deployments)
+    return is_partial and any(spec and most >= (spec.replicas or 1) for spec in deployed)
