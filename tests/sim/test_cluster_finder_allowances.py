@@ -613,3 +613,12 @@ def test_a_service_whose_deployed_replicas_have_served_has_a_way_back():
     assert list(scope.findings(history)) == []
     history.specs[:] = [dataclasses.replace(spec, replicas=2) for spec in history.specs]
     assert [finding.kind for finding in scope.findings(history)] == [scope.CANCELLED]
+
+
+def test_only_a_service_of_the_same_deployment_puts_off_the_check_of_a_port():
+    history = record(parse(kept_text("errors-while-another-service-fails-over")))
+    assert list(outages.findings(history)) == []
+    last = history.commands[-1]
+    request = dataclasses.replace(last.request, stack="", services=frozenset({"shop_api"}))
+    history.commands[-1] = dataclasses.replace(last, request=request)
+    assert [finding.kind for finding in outages.findings(history)] == [outages.LATE]

@@ -116,7 +116,10 @@ def _of_service(history: History, spec: Spec, index: int, faults: list[Fault]) -
     outages = _outages(history, spec.service, end)
     outage_s = sum(until_s - from_s for from_s, until_s in outages)
     budget_s = _SLACK_S + sum(_cost_s(history, spec, end, fault, outages) for fault in faults)
-    budget_s += sum(_errors_s(history, spec, end, fault) for fault in faults)
+    budget_s += sum(
+        _errors_s(history, spec, end, fault) or _later_check_s(history, spec, end, fault)
+        for fault in faults
+    )
     if outage_s > budget_s and history.commands_within(end.began_s, end.at_s):
         alone = _without_faults(history, index)
         if not alone.serving(spec.service, alone.ends[index].at_s):
@@ -255,6 +258,24 @@ def _errors_s(history: History, spec: Spec, end: StepEnd, fault: Fault) -> float
         return verdict_s
     is_ended = fault.verb in ("power-off", "shut-down")
     return verdict_s if is_ended and (is_touched or (is_alone and spec.replicas is None)) else 0
+
+
+def _later_check_s(history: History, spec: Spec, end: StepEnd, fault: Fault) -> float:
+    """Return how long the check of a release that answers 500 waits for another service's failover.
+
+    A deployment tries the published ports only when all of its tasks run.
+    """
+    runs = (run for run in history.runs_of(spec.service) if run.started_s >= end.began_s)
+    if fault.verb not in _LOSSES or not any("500" in run.release for run in runs):
+        return 0
+    commands = history.commands_for(spec.service, end.began_s, end.at_s)
+    boots_s = [
+        run.boot_s
+        for run in history.runs
+        if run.machine == fault.target and run.runs_at(fault.began_s - 0.1)
+        if run.service != spec.service and any(one.request.names(run.service) for one in commands)
+    ]
+    return _FAILOVER_S + max(boots_s) if boots_s else 0
 
 
 def _is_up_first(runs: list[Run], broken: list[Run], fault: Fault) -> bool:
