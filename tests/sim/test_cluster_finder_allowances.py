@@ -622,3 +622,10 @@ def test_only_a_service_of_the_same_deployment_puts_off_the_check_of_a_port():
     request = dataclasses.replace(last.request, stack="", services=frozenset({"shop_api"}))
     history.commands[-1] = dataclasses.replace(last, request=request)
     assert [finding.kind for finding in outages.findings(history)] == [outages.LATE]
+
+
+def test_after_an_activation_only_an_update_of_all_replicas_may_stop_the_last_one():
+    history = record(parse(kept_text("update-of-all-replicas-after-an-activation")))
+    assert list(last_replica.findings(history)) == []
+    history.specs[:] = [dataclasses.replace(spec, parallelism=1) for spec in history.specs]
+    assert [one.kind for one in last_replica.findings(history)] == [last_replica.UPDATE]

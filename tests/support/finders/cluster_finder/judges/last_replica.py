@@ -150,8 +150,9 @@ def _motive(history: History, run: Run, spec: Spec, at_s: float) -> str:
     """Return the kind of finding that names why the replica was stopped, if that is a choice."""
     node = history.ends[history.step_at(at_s)].nodes.get(run.machine)
     commands = history.commands_within(history.end_before(at_s).at_s, at_s)
-    is_named = any(run.machine in one.request.arguments for one in commands)
-    if is_named or node is None or not node.is_active:
+    named = [one.request for one in commands if run.machine in one.request.arguments]
+    is_activated = bool(named) and named[-1].command == "node activate"
+    if not is_activated and (named or node is None or not node.is_active):
         # The task of a global service, or one with a volume, has nowhere to go.
         is_tied = has_local_data(spec) or _has_home(spec)
         return "" if spec.replicas is None or is_tied else NODE_CHANGE
