@@ -38,7 +38,8 @@ from tests.support.finders.cluster_finder.judges import (
 )
 from tests.support.finders.cluster_finder.judges.progress import MISSING, UNFINISHED
 from tests.support.finders.cluster_finder.judges.progress import findings as progress_findings
-from tests.support.finders.cluster_finder.judges.way_back import SERVICE_RETURNS
+from tests.support.finders.cluster_finder.judges.way_back import SERVICE_RETURNS, SPREADS
+from tests.support.finders.cluster_finder.judges.way_back import findings as way_back_findings
 from tests.support.finders.cluster_finder.recorder import record
 from tests.support.scenarios.text_format import parse
 from worker.proxy import http_error_grace
@@ -629,3 +630,19 @@ def test_after_an_activation_only_an_update_of_all_replicas_may_stop_the_last_on
     assert list(last_replica.findings(history)) == []
     history.specs[:] = [dataclasses.replace(spec, parallelism=1) for spec in history.specs]
     assert [one.kind for one in last_replica.findings(history)] == [last_replica.UPDATE]
+
+
+def test_only_a_node_that_is_cut_off_may_restart_a_replaced_task():
+    history = record(parse(kept_text("restart-on-a-node-that-is-cut-off")))
+    history.overlaps[:] = [one for one in history.overlaps if one.new.machine == "w1"]
+    assert list(data.findings(history)) == []
+    history.faults = [fault._replace(verb="power-off") for fault in history.faults]
+    assert [finding.kind for finding in data.findings(history)] == [data.TWO_WRITERS]
+
+
+def test_only_a_second_crash_gives_a_replica_to_an_unproven_release():
+    history = record(parse(kept_text("second-crash-beside-an-attempt")))
+    assert list(way_back_findings(history)) == []
+    first = min(history.runs, key=lambda run: run.ended_s)
+    first.signal_s = first.ended_s
+    assert {finding.kind for finding in way_back_findings(history)} == {SPREADS}

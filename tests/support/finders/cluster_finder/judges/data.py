@@ -36,9 +36,10 @@ def _may_overlap(history: History, overlap: Overlap) -> bool:
         return True
     # A node runs its tasks unheard for longer than their loss grace, which a drain overrules.
     faults = history.faults_within(at_s - _RECONNECT_S, at_s)
-    is_unheard = old.machine != new.machine and any(
-        _silences(history, fault, old.machine) for fault in faults
-    )
+    is_silenced = any(_silences(history, fault, old.machine) for fault in faults)
+    # A node that is cut off also restarts its tasks by itself.
+    cut_off = {one.target for one in history.faults_within(at_s, at_s) if one.verb == "cut-off"}
+    is_unheard = old.machine != new.machine and (is_silenced or new.machine in cut_off)
     commands = history.commands_within(history.end_before(at_s).at_s, at_s)
     is_overruled = any(command.request.is_about_nodes for command in commands)
     return is_unheard and (is_overruled or not all(spec.has_loss_grace for spec in specs if spec))

@@ -4,7 +4,7 @@ import itertools
 import math
 from collections.abc import Iterator
 
-from tests.support.finders.cluster_finder.history import NEVER, Command, History, Spec, StepEnd
+from tests.support.finders.cluster_finder.history import NEVER, Command, History, Run, Spec, StepEnd
 from tests.support.finders.cluster_finder.judges.expectations import (
     Finding,
     has_local_data,
@@ -19,6 +19,7 @@ STACK_RETURNS = "way back: a stack returns to a release that has never worked"
 SPREADS = "way back: a release that has never worked gets replicas that its update has not reached"
 REPEATS = "way back: `stack env` repeats a release that was rolled back"
 KINDS = (SERVICE_RETURNS, STACK_RETURNS, SPREADS, REPEATS)
+_SHORT_RUN_S = 60  # a restarted task that ends so soon is in a crash loop
 _REFILL_S = 25  # a replica that has ended may need so long to serve again
 
 
@@ -100,10 +101,21 @@ def _spread(history: History, spec: Spec, end: StepEnd) -> Iterator[Finding]:
         return
     sound = [run for run in runs if (run.is_sound or run.up_s < NEVER) and run.runs_at(end.at_s)]
     least = min(possible_replicas(history, spec, end), _old_replicas(history, spec))
-    least -= _may_take(history, spec, end)
+    least -= _may_take(history, spec, end) + len(_crashing_slots(runs))
     if len(sound) < least:
         text = f"{len(sound)} replicas of {service} work beside {spec.release}, not {least}"
         yield Finding(SPREADS, end.at_s, text)
+
+
+def _crashing_slots(runs: list[Run]) -> set[str]:
+    """Return the slots that an update may take for its fix, as they have crashed twice in a row."""
+    sound = sorted((run for run in runs if run.is_sound), key=lambda run: run.slot)
+    return {
+        last.slot
+        for first, last in itertools.pairwise(sound)
+        if first.slot == last.slot and first.signal_s == last.signal_s == NEVER
+        if last.ended_s - last.started_s < _SHORT_RUN_S
+    }
 
 
 def _keeps_old_release(history: History, spec: Spec) -> bool:
