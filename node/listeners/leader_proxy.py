@@ -96,7 +96,7 @@ async def forward_to_leader(
             answer = await _send_request(client, manager, leader, request, body, attempt)
         except (_LeaderLost, _NotLeading, ShoalError) as error:
             done = attempt.sent and not isinstance(error, _NotLeading)
-            if done and request.method not in ("GET", "HEAD"):
+            if done and not _only_reads(request):
                 raise ProposalUncertain(
                     f"the leader {leader} has not answered, or was lost. The change may have been "
                     "made: check before you repeat it"
@@ -131,7 +131,7 @@ async def _send_request(
 ) -> aiohttp.ClientResponse:
     """Send the request to the leader, and return its answer as soon as the headers have arrived.
 
-    Raises _LeaderLost if this leader stops leading, _LeaderTimeout after `ANSWER_S` seconds,
+    Raises _LeaderLost if this leader is lost, _LeaderTimeout after `ANSWER_S` seconds,
     _NotLeading if the manager does not lead, and ShoalError if the connection fails.
     """
     dropped = {*_HOP_BY_HOP, "content-encoding"}  # aiohttp has decompressed `body`
@@ -149,10 +149,10 @@ async def _send_request(
         attempt=attempt,
     )
     limit_s = None if request.get(IS_ENDLESS) else ANSWER_S
-    async with race(ask, manager.wait_for_new_leader(leader), timeout_s=limit_s) as (
-        asking,
-        losing,
-    ):
+    # A follower that has missed some heartbeats knows no leader, although that may still answer.
+    patience_s = 0.0 if _only_reads(request) else LEADER_WAIT_S
+    loss = _wait_until_lost(manager, leader, patience_s)
+    async with race(ask, loss, timeout_s=limit_s) as (asking, losing):
         if not asking.done():
             raise _LeaderLost if losing.done() else _LeaderTimeout
         answer = asking.result()
@@ -160,6 +160,23 @@ async def _send_request(
             answer.close()
             raise _NotLeading
         return answer
+
+
+def _only_reads(request: web.Request) -> bool:
+    return request.method in ("GET", "HEAD")
+
+
+async def _wait_until_lost(manager: ForwardingManager, leader: str, patience_s: float) -> None:
+    """Return when another manager leads, or when none has been known for `patience_s` seconds."""
+    while True:
+        await manager.wait_for_new_leader(leader)
+        try:
+            await manager.wait_leader(patience_s)
+        except Unavailable:
+            return
+        if (manager.leader_address or manager.address) != leader:
+            return
+        await asyncio.sleep(_PAUSE_S)
 
 
 def caller_header() -> dict[str, str]:

@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer, make_mocked_request
 
-from common.errors import Conflict, ProposalUncertain, Unavailable
+from common.errors import Conflict, NoLeader, ProposalUncertain, Unavailable
 from common.reason_codes import HEADER, Reason
 from common.wire.rpc import RequestAttempt, unreachable_error
 from common.wire.transport_compat import abort
@@ -183,6 +183,57 @@ async def test_a_forwarded_request_is_repeated_only_if_it_had_no_effect(
     else:
         with pytest.raises(cast(Any, ends)):
             await handing_on
+
+
+class _Follower:
+    """Forgets its leader m1 once, and then learns of `then`, if that is set."""
+
+    def __init__(self, then: str) -> None:
+        self.address, self.leader_address, self._then = "m3", "m1", then
+        self.waits_s: list[float] = []
+        self.follows_again = asyncio.Event()
+
+    async def wait_for_new_leader(self, than: str) -> None:
+        if self.waits_s:
+            self.follows_again.set()
+            await asyncio.Event().wait()
+        self.leader_address = ""
+
+    async def wait_leader(self, timeout_s: float) -> None:
+        if not self.leader_address:
+            self.waits_s.append(timeout_s)
+            if not (timeout_s and self._then):
+                raise NoLeader
+            self.leader_address = self._then
+
+
+async def _forward_through(follower: _Follower, method: str) -> web.StreamResponse:
+    async def ask(*_: object, attempt: RequestAttempt, **__: object) -> _Answer:
+        attempt.sent = True
+        await follower.follows_again.wait()
+        return _Answer({})
+
+    client, request = SimpleNamespace(request=ask), make_mocked_request(method, "/services")
+    return await forward_to_leader(cast(Any, client), follower, request)
+
+
+async def test_a_write_gets_its_answer_if_the_follower_finds_the_same_leader_again() -> None:
+    assert (await _forward_through(_Follower(then="m1"), "POST")).status == 200
+
+
+@pytest.mark.parametrize("then", ["m2", ""])
+async def test_a_write_is_uncertain_if_another_manager_leads_or_none(then: str) -> None:
+    follower = _Follower(then)
+    with pytest.raises(ProposalUncertain):
+        await _forward_through(follower, "POST")
+    assert follower.waits_s == [forwarding.LEADER_WAIT_S]
+
+
+async def test_a_read_does_not_wait_for_a_forgotten_leader() -> None:
+    follower = _Follower(then="")
+    with pytest.raises(NoLeader):
+        await _forward_through(follower, "GET")
+    assert follower.waits_s[0] == 0
 
 
 async def test_a_leader_that_does_not_answer_is_not_asked_again(
