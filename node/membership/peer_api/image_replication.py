@@ -448,7 +448,7 @@ class ImageReplicator:
         return size
 
     def _nodes(self, manager: Manager) -> list[ImagePeer]:
-        """Return the other managers, and then some workers."""
+        """Return the other managers, and then some workers. Managers that are down come last."""
         managers = {one.node_id: one.address for one in manager.raft.status.members}
         workers = [
             (node.id, node.listener)
@@ -456,6 +456,8 @@ class ImageReplicator:
             if node.listener and node.id not in managers and node.status.state is NodeState.READY
         ]
         chosen = [*managers.items(), *self._rng.sample(workers, min(len(workers), WORKERS_QUERIED))]
+        # Each image would otherwise wait for a connection to them.
+        chosen.sort(key=lambda peer: _is_node_down(manager, peer[0]))
         return [
             ImagePeer(node_id=id, address=address, has=True)
             for id, address in chosen
@@ -491,6 +493,10 @@ def _is_down(manager: Manager, node_id: str) -> bool:
     """Whether it is useless to wait for a manager. Raft does not know that of a new one."""
     if any(one.node_id == node_id and not one.learner for one in manager.raft.status.members):
         return not _is_reachable(manager, node_id)
+    return _is_node_down(manager, node_id)
+
+
+def _is_node_down(manager: Manager, node_id: str) -> bool:
     node = manager.store.view().get(Node, node_id)
     return node is None or node.status.state is NodeState.DOWN
 

@@ -118,6 +118,15 @@ async def test_others_fetch_a_local_image_at_once_but_the_own_copy_is_needed(mon
     assert "m2" in world.holders
 
 
+async def test_a_manager_that_is_down_is_asked_last_for_an_image() -> None:
+    asked = []
+    world = World("m1", "m2", "m3", "m4")
+    world.manager.store.view().get(None, "m2").status = Fake(state=NodeState.DOWN)
+    world.shim._images.shared_source = lambda _, nodes, __: asked.extend(nodes)
+    await world.shim.share(world.manager, NAME)
+    assert [node.node_id for node in asked] == ["m3", "m4", "m2"]
+
+
 async def test_a_demotion_is_refused_with_the_reason() -> None:
     world = World("m1", "m2", "m3")
     world.full.add("m3")
