@@ -74,7 +74,9 @@ StackChanges = tuple[StackObjectChange, ...]
 Parts = list[StackObjectChange]
 T = TypeVar("T")
 
-_STEPS_A_PART = 50  # what it costs to check and write one object, in the steps of `run_cpu_bound`
+# What it costs to check and write one object, in the steps of `run_cpu_bound`. A service can take
+# 2 ms on a slow machine, and no callback of the leader may take 100 ms.
+_STEPS_A_PART = 125
 
 
 class StackSummary(Model, frozen=True, kw_only=True):

@@ -11,7 +11,7 @@ from common.model.service import Service
 from common.model.task import ContainerSpec
 from common.volumes import service_kind
 from manager.backups import coverage
-from manager.deployments import garbage_collector, replica_counts
+from manager.deployments import garbage_collector, losses, replica_counts
 from manager.queries import ephemeral_data, stacks
 from manager.routes import status
 from tests.sim.cluster.steps import deploy
@@ -75,6 +75,14 @@ async def test_the_warnings_for_one_service_with_many_volumes_are_found_in_a_thr
             volumes = [f"v{number}" for number in range(count)]
             store = {"image": "store", "volumes": [f"{name}:/srv/{name}" for name in volumes]}
             await deploy(cluster, f"a{count}", {"store": store}, volumes=volumes)
+        assert in_thread == [False, True]
+
+
+async def test_a_stack_of_fifty_services_is_written_in_a_thread(monkeypatch):
+    async with simulated_cluster() as cluster:
+        in_thread = record_threads(monkeypatch, losses, "check_accepted")
+        for count in (6, 50):
+            await deploy(cluster, f"a{count}", {f"s{n}": {"image": "web:1"} for n in range(count)})
         assert in_thread == [False, True]
 
 
