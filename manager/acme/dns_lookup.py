@@ -31,6 +31,27 @@ class DnsLookupError(Exception):
     """The text says why, for users."""
 
 
+class NameServers:
+    """The machine's name servers, read once for the lookups that begin together."""
+
+    def __init__(self) -> None:
+        self._found: list[str] = []
+        self._reading = asyncio.Lock()
+
+    async def read(self) -> list[str]:
+        async with self._reading:
+            self._found = self._found or await read_in_thread(_servers)
+        return self._found
+
+
+async def first_address(host: str, name_servers: NameServers) -> str | None:
+    """Return the first address of `resolve_host`. IPv6 is asked for only if there is no other."""
+    for server in await name_servers.read():
+        if (v4 := await _ask(server, host, _A)) is not None:
+            return min(v4 or await _ask(server, host, _AAAA) or (), default=None)
+    return None
+
+
 async def resolve_host(host: str) -> list[str]:
     """Return at least one address, those of IPv4 first. Raises DnsLookupError."""
     servers = await read_in_thread(_servers)

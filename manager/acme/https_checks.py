@@ -14,7 +14,7 @@ from common.model import extension_labels, proxy_network
 from common.model.remedy import OR, command
 from common.probes import http_probe
 from common.protocol.problem import HttpsProblem
-from manager.acme.dns_lookup import DnsLookupError, resolve_host
+from manager.acme.dns_lookup import DnsLookupError, NameServers, first_address
 from manager.acme.redirect_follower import (
     CDN_NO_TLS,
     CDN_UNREACHED,
@@ -40,7 +40,8 @@ def start_visits(
     if not (shortest and proxy_nodes(whole)):
         return {}
     hosts = {route.host for route in all_routes(whole)}
-    visits = {host: partial(visit, route, hosts) for host, route in shortest.items()}
+    servers = NameServers()
+    visits = {host: partial(visit, route, hosts, servers) for host, route in shortest.items()}
     return monitor.visits.start(visits, since)
 
 
@@ -52,15 +53,17 @@ async def find_https_problems(
     return {host: trouble for host, trouble in answers.items() if trouble}
 
 
-async def visit(route: ServiceRoute, hosts: Container[str]) -> HttpsProblem | None:
+async def visit(
+    route: ServiceRoute, hosts: Container[str], servers: NameServers
+) -> HttpsProblem | None:
     """Visit the route from outside, and follow its redirects among the cluster's `hosts`."""
     host = http_probe.hostname_to_probe(route.host)
     url = URL.build(scheme="https", host=host, path=route.path or "/")
     with contextlib.suppress(DnsLookupError, OSError, EOFError, asyncio.LimitOverrunError):
         async with asyncio.timeout(VISIT_S):
-            address = (await resolve_host(host))[0]
-            reply = await follow_redirects("HEAD", url, address, VISIT_S, hosts.__contains__)
-            return diagnose_response(reply)
+            if address := await first_address(host, servers):
+                reply = await follow_redirects("HEAD", url, address, VISIT_S, hosts.__contains__)
+                return diagnose_response(reply)
     return None
 
 

@@ -57,6 +57,20 @@ async def test_a_lookup_follows_aliases_and_puts_ipv4_first(net):
     assert await resolve_host(WWW) == ["203.0.113.1", "203.0.113.2", "2001:db8::1"]
 
 
+@pytest.mark.parametrize(
+    ("records", "first"),
+    [
+        (["2001:db8::1", "203.0.113.2", "203.0.113.1"], "203.0.113.1"),
+        (["2001:db8::2", "2001:db8::1"], "2001:db8::1"),
+        ([], None),
+    ],
+)
+async def test_a_visit_takes_the_first_address_from_a_server_that_answers(net, records, first):
+    net.records[APP] = records
+    dns_lookup.RESOLV_CONF.write_text("nameserver 127.0.0.2\nnameserver 127.0.0.1\n")
+    assert await dns_lookup.first_address(WWW, dns_lookup.NameServers()) == first
+
+
 @pytest.mark.parametrize("host", ["localhost", "app"])
 async def test_neither_the_hosts_file_nor_a_search_domain_gives_an_address(net, host):
     expected = "the name has no address in DNS (it has no A or AAAA record)"
@@ -155,7 +169,7 @@ async def test_a_visit_finds_only_what_keeps_all_visitors_out(net, page, said):
     net.records["elsewhere.test"] = APP
     net.pages |= {f"https://{APP}/": page, f"https://{WWW}/": to(f"https://{APP}/")}
     route = ServiceRoute(host=APP, path="", port=80, service=None, cert="")
-    found = await https_checks.visit(route, {APP, WWW})
+    found = await https_checks.visit(route, {APP, WWW}, dns_lookup.NameServers())
     assert said in f"{found.reason} {found.remedy!s}" if said else found is None
     assert set(net.asked) <= net.pages.keys()
 

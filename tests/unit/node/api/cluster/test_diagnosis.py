@@ -134,7 +134,7 @@ async def test_the_live_view_has_what_visits_find_and_says_when_it_does_not_know
         "app.test": HttpsProblem("it redirects endlessly", "see: " + command("certificate", "ls"))
     }
 
-    async def visit(route, hosts):
+    async def visit(route, *_):
         await may_answer.wait()
         return found.get(route.host)
 
