@@ -2,9 +2,10 @@
 
 import functools
 from collections.abc import Callable
-from typing import Generic, TypeVar
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 A = TypeVar("A")
+P = ParamSpec("P")
 T = TypeVar("T")
 
 # Enough for the services of the largest stack. Each entry may keep an outdated object in memory.
@@ -26,15 +27,18 @@ class _Same(Generic[A]):
         return isinstance(other, _Same) and other.value is self.value
 
 
-def cache_by_identity(function: Callable[[A], T]) -> Callable[[A], T]:
-    """Keep the last results of a pure function. Nobody may change its argument or its result."""
+def cache_by_identity(function: Callable[Concatenate[A, P], T]) -> Callable[Concatenate[A, P], T]:
+    """Keep the last results of a pure function. Nobody may change its arguments or its result.
+
+    Only the first argument counts by its identity. The others have to be hashable.
+    """
 
     @functools.lru_cache(_ENTRIES)
-    def calculate(key: _Same[A]) -> T:
-        return function(key.value)
+    def calculate(key: _Same[A], /, *args: Any, **kwargs: Any) -> T:
+        return function(key.value, *args, **kwargs)
 
     @functools.wraps(function)
-    def cached(value: A) -> T:
-        return calculate(_Same(value))
+    def cached(value: A, /, *args: Any, **kwargs: Any) -> T:
+        return calculate(_Same(value), *args, **kwargs)
 
     return cached

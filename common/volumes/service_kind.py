@@ -98,7 +98,7 @@ def classify(
     label = labels.get(STATEFUL, "").strip()
     if container is None or label == "off":
         return kind
-    kind = _with_state(kind, name, container, image, assumed)
+    kind = _with_state(container, kind, name, image, assumed)
     if label == "on":
         kind = kind._replace(
             stateful_reason=f"its label {STATEFUL}",
@@ -210,10 +210,11 @@ def writable_directories(container: ContainerSpec) -> tuple[Mount, ...]:
     return tuple(m for m in writable if m.type != "bind" or not PurePosixPath(m.target).suffix)
 
 
+@cache_by_identity  # each diagnosis asks, and each pass of the orchestrator
 def _with_state(
+    container: ContainerSpec,
     kind: ServiceKind,
     name: str,
-    container: ContainerSpec,
     image: ImageSettings | None,
     assumed: DatabaseKind | None,
 ) -> ServiceKind:

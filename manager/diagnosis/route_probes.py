@@ -6,12 +6,11 @@ from functools import partial
 from typing import Any
 
 from common.model import proxy_network
-from common.model.extension_labels import ROUTE
 from common.model.service import Service
 from common.waiting import at_most
 from manager.acme import https_checks
 from manager.routes import status
-from manager.routes.listing import service_routes
+from manager.routes.listing import is_exposed, service_routes
 from manager.routes.monitor import FAILURES_MIN, RouteMonitor
 from manager.routes.probes import Result, SharedProbes, loop_time
 from manager.store.view import View
@@ -48,7 +47,7 @@ def probe_if_due(
 
 def exposed_services(view: View) -> list[Service]:
     """Return the services with routes or published ports."""
-    return [each for each in view.find(Service) if ROUTE in each.spec.labels or each.endpoint.ports]
+    return list(filter(is_exposed, view.find(Service)))
 
 
 def concerns_proxy(services: Sequence[Service]) -> bool:

@@ -14,7 +14,7 @@ from common.model.service import Service
 from common.model.task import stack_from_labels
 from manager.history import incidents
 from manager.routes import baselines, maintenance
-from manager.routes.listing import service_routes
+from manager.routes.listing import is_exposed, service_routes
 from manager.routes.monitor import RouteMonitor
 from manager.routes.port_status import start_limit
 from manager.routes.probes import loop_time
@@ -57,7 +57,7 @@ def detect_incidents(
         )
 
     failing: dict[str, Incident] = {}
-    for service in view.all(Service):
+    for service in filter(is_exposed, view.all(Service)):
         for start, detail in _lasting_failures(view, monitor, service, now):
             failing[service.id] = new(IncidentKind.NO_ANSWER, service, start, detail)
     for service in view.find(Service, routed=True):

@@ -2,6 +2,7 @@
 
 import msgspec
 
+from common.identity_cache import cache_by_identity
 from common.model import extension_labels
 from common.model.route_label import Route
 from common.model.secret import Secret
@@ -50,10 +51,20 @@ class ServiceRoute(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return route_options.effective_key(self.service.spec.labels, option, self.group)
 
 
+def is_exposed(service: Service) -> bool:
+    """Whether `service` has routes or published ports."""
+    return extension_labels.ROUTE in service.spec.labels or bool(service.endpoint.ports)
+
+
 def service_routes(service: Service) -> list[ServiceRoute]:
     """Return the routes of `service`; none if it is being removed."""
     if service.pending_delete or extension_labels.ROUTE not in service.spec.labels:
         return []
+    return list(_routes_of(service))
+
+
+@cache_by_identity  # each probe asks, and each look at the traffic
+def _routes_of(service: Service) -> tuple[ServiceRoute, ...]:
     found = extensions.parse_stored(service.spec)
     served = [_served(service, route, found.options.of(route.group)) for route in found.routes]
     redirects = []
@@ -75,7 +86,7 @@ def service_routes(service: Service) -> list[ServiceRoute]:
                 ),
             )
         )
-    return served + redirects
+    return (*served, *redirects)
 
 
 def _served(service: Service, route: Route, options: route_options.Options) -> ServiceRoute:

@@ -33,7 +33,7 @@ from common.model.service import Service, ServiceBaseline
 from common.protocol.problem import HttpsProblem
 from common.waiting import wait_for_event
 from manager.routes import baselines, maintenance, port_pages, status, traffic_history
-from manager.routes.listing import all_routes, service_routes
+from manager.routes.listing import all_routes, is_exposed, service_routes
 from manager.routes.port_status import PortResults, PortStatus
 from manager.routes.probes import Result, SharedProbes, ended_within, loop_time
 from manager.routes.status import RouteStatus
@@ -270,7 +270,7 @@ class RouteMonitor:
             present = all_routes(view)
             names = {route.name for route in present}
             nodes = status.proxy_nodes(view)
-            published = self._web_ports(view, view.all(Service))
+            published = self._web_ports(view, filter(is_exposed, view.all(Service)))
             self.pages.keep_only(names | {page.name for page in published})
             self.visits.keep_only({route.host for route in present})
             self.proxies.keep_only({node.id for node in nodes})
@@ -388,8 +388,7 @@ class RouteMonitor:
 
     def _update_baseline(self, view: View, service: Service) -> None:
         known = self._unsaved.get(service.id, baselines.stored_answers(view, service.id))
-        is_exposed = service.endpoint.ports or ROUTE in service.spec.labels
-        if not (known or is_exposed):
+        if not (known or is_exposed(service)):
             return
         now = self._clock.now()
         seen = {name: now for name, is_open in self._open_ports(view, service).items() if is_open}

@@ -13,6 +13,13 @@ def test_an_equal_object_gets_its_own_result():
     assert len(calls) == 3
 
 
+def test_further_arguments_count_by_their_values():
+    calls, letters = [], ["a", "b"]
+    joined = cache_by_identity(lambda value, glue: calls.append(glue) or glue.join(value))
+    assert [joined(letters, glue) for glue in "-+-"] == ["a-b", "a+b", "a-b"]
+    assert calls == ["-", "+"]
+
+
 def test_an_object_is_not_mistaken_for_a_freed_one_at_its_address():
     first_item = cache_by_identity(lambda value: value[0])
     assert [first_item([number]) for number in range(1000)] == list(range(1000))
