@@ -127,11 +127,13 @@ async def get(
         response = await (exchange or exchange_http1)(await connect(), request, deadline)
         if redirect is not None and response.mark in routes.REFUSAL_MARKS:
             return redirect  # it leads to a route of another service
+        if not response.location:
+            return response
         try:
             target = urljoin(origin + path, response.location).partition("#")[0]
         except ValueError:
             return response
-        if not response.location or not target.startswith(f"{origin}{prefix}/"):
+        if not target.startswith(f"{origin}{prefix}/"):
             return response
         path = target.removeprefix(origin)
         has_cookie |= response.sets_cookie
@@ -147,8 +149,9 @@ async def exchange_http1(connection: Connection, request: str, deadline: float) 
             transport_compat.write(writer, request.encode())
             async with asyncio.timeout_at(deadline):
                 response = await _read_final_head(reader)
-            async with asyncio.timeout(BODY_S):  # or the program would log a broken pipe
-                await reader.readexactly(response.length)
+            if response.length:  # unless that is read, the program would log a broken pipe
+                async with asyncio.timeout(BODY_S):
+                    await reader.readexactly(response.length)
     finally:
         transport_compat.abort(writer.transport)
     return response

@@ -104,7 +104,8 @@ class SharedProbes(Generic[R]):
     ) -> R | None:
         try:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_QUEUE_S) as limit, places:
+                queue_s = _QUEUE_S if places.locked() else None
+                async with asyncio.timeout(queue_s) as limit, places:
                     limit.reschedule(None)
                     flight.sent_at = loop_time()
                     value = await probe()

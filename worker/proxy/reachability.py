@@ -33,13 +33,13 @@ class Reachability:
     def ping_targets(self) -> list[str]:
         """Return the addresses to ping in this round."""
         share = max(PINGS // (len(self._nodes) or 1), 1)
-        turn = range(self._round * share, (self._round + 1) * share)
         found: list[str] = []
         for node in self._nodes:
             if len(node) <= share or (self._changing and not self._changing.isdisjoint(node)):
                 found += node
             else:
-                found += (node[index % len(node)] for index in turn)
+                first = self._round * share % len(node)
+                found += [*node, *node][first : first + share]
         # A task that restarts alone must not wait for its turn.
         return list({*found, *self._silent_since}) if len(self._silent_since) <= PINGS else found
 
