@@ -3,6 +3,7 @@
 import datetime as dt
 from collections.abc import Iterator
 from functools import partial
+from typing import NamedTuple
 
 from common.disk.reserve import reserve_of
 from common.disk.usage_breakdown import format_size
@@ -24,6 +25,25 @@ CHECK_LATE = dt.timedelta(days=1)
 _START_DELAY = dt.timedelta(seconds=30)  # until the leader has noticed that a backup is due
 
 
+class _Coverage(NamedTuple):
+    """The volumes to back up. `intervals` and `changed_at` are by their names."""
+
+    volumes: list[coverage.CoveredVolume]
+    intervals: dict[str, dt.timedelta]
+    changed_at: dict[str, dt.datetime]  # the last change of a service that writes to it
+
+
+def _find_coverage(view: View) -> _Coverage:
+    volumes = coverage.covered_volumes(view)
+    changed_at = {
+        volume.name: max(writer.updated_at for writer in writers)
+        for group in coverage.group_by_writers(volumes)
+        if (writers := coverage.writing_services(group))
+        for volume in group
+    }
+    return _Coverage(volumes, coverage.intervals(volumes), changed_at)
+
+
 def backup_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
     view, now = snapshot.view, snapshot.now
     plan = find_backup_plan(view)
@@ -43,23 +63,17 @@ def backup_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         return
     if plan.is_drill:
         return
-    found = coverage.covered_volumes(view)
+    found, intervals, changed_at = view.derive(_find_coverage)
     since = {target.name: target.origin.created_at for target in found}
     since |= {CLUSTER: coverage.newest_volume_created_at(found), REPOSITORY: ZERO_TIME}
-    intervals = coverage.intervals(found)
-    # No backup was due before its label was there, which came with one of these changes.
-    changed_at = {
-        target.name: max((s.updated_at for s in coverage.writing_services(group)), default=now)
-        for group in coverage.group_by_writers(found)
-        for target in group
-    }
     homes = {target.name: view.get(Node, target.record.home) for target in found}
     for name, created_at in since.items():
         status = view.get(BackupStatus, name) or BackupStatus(id=name)
         due = schedule.backup_due_at(plan, status, created_at)
         if every := intervals.get(name):
             by_label = schedule.backup_due_at(plan, status, created_at, every)
-            due = min(due, max(by_label, changed_at[name]))
+            # No backup was due before its label was there, which came with a writer's change.
+            due = min(due, max(by_label, changed_at.get(name, now)))
         yield from _problems(plan, status, due, now, every, homes.get(name))
     for target in found:
         yield from _room_problems(snapshot, target)
@@ -129,7 +143,8 @@ def _problems(
 ) -> Iterator[Problem]:
     problem = partial(Problem, kind="backup", id=status.id, name=status.id)
     names = () if status.id == REPOSITORY else (status.id,)
-    run, check = command("backup", "run", *names), command("backup", "check", *names)
+    run = partial(command, "backup", "run", *names)
+    check = partial(command, "backup", "check", *names)
     made_at = status.made_at
     last = f"the last good one is {backup_version(made_at)}" if made_at else "there is no good one"
     if status.id == REPOSITORY and status.error:
@@ -137,7 +152,7 @@ def _problems(
             severity="warning",
             text="expired versions cannot be removed",
             reasons=(status.error,),
-            remedy="correct that, and run: " + run,
+            remedy="correct that, and run: " + run(),
         )
     elif status.error:
         yield problem(
@@ -146,7 +161,7 @@ def _problems(
             since=min(due, status.failed_at or due),
             reasons=(status.error, last),
             caused_by=home.id if home and _was_down(home, status.failed_at) else "",
-            remedy="correct that, and run: " + run,
+            remedy="correct that, and run: " + run(),
         )
     elif status.id != REPOSITORY and now > due and now - due > _patience(plan, due, every):
         is_overdue = now > due + schedule.LATE
@@ -155,14 +170,14 @@ def _problems(
             text="the backup is overdue" if is_overdue else "the backup outlasts its interval",
             since=due,
             reasons=("it is still running, or waits for another backup, a move or a restore", last),
-            remedy="see what it waits for: " + run,
+            remedy="see what it waits for: " + run(),
         )
     if status.warning:
-        remedy = "if that is intended or corrected, run: " + run
+        remedy = "if that is intended or corrected, run: " + run()
         if status.loss:
             version = backup_version(status.loss.last_good)
             restore = command("backup", "restore", "--version", version, status.id)
-            remedy = "to get the data back, run: " + restore + "; then: " + run + OR + remedy
+            remedy = "to get the data back, run: " + restore + "; then: " + run() + OR + remedy
         yield problem(
             severity="warning",
             text="the volume may have lost its data"
@@ -178,12 +193,12 @@ def _problems(
             text="the check of the backup has failed",
             since=status.check_failed_at,
             reasons=(status.check_error,),
-            remedy="correct that, and run: " + run + "; then: " + check,
+            remedy="correct that, and run: " + run() + "; then: " + check(),
         )
     elif now - CHECK_LATE > (check_at := schedule.next_verify_at(plan, status)):
         yield problem(
             severity="warning",
             text="the check of the backup is overdue",
             since=check_at,
-            remedy="run: " + check,
+            remedy="run: " + check(),
         )

@@ -14,6 +14,7 @@ from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 
 CLIENT_NOTICE = dt.timedelta(days=14)
 _ENABLE = command("certificate", "enable")
+_DISABLE = command("certificate", "disable")
 
 
 def certificate_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
@@ -42,13 +43,7 @@ def certificate_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
             if machine_advice.is_trial():  # no authority could reach it
                 continue
             is_urgent, reason = False, "nobody has accepted the terms of a certificate authority"
-            remedy = (
-                "get certificates: "
-                + _ENABLE
-                + OR
-                + "do without them: "
-                + command("certificate", "disable")
-            )
+            remedy = "get certificates: " + _ENABLE + OR + "do without them: " + _DISABLE
         elif one.state == "off" and end is not None and is_urgent:
             reason, remedy = "renewals are switched off", "switch them on: " + _ENABLE
         else:

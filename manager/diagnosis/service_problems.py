@@ -60,12 +60,37 @@ def service_problems(snapshot: ClusterSnapshot) -> list[Problem]:
         list[Problem](),
     )
     down = {node.id for node in snapshot.nodes if node.status.state is NodeState.DOWN}
-    for service in snapshot.focus or view.find(Service):
+    for service in snapshot.focus or view.derive(_services_to_check):
         tasks = view.find(Task, service_id=service.id)
         status = count_service_tasks(service, tasks, down)
         found += check_service(survey, service, tasks, status, snapshot.history)
         found += update_advice.held_scaling_problems(snapshot, service)
     return sort_problems(found)
+
+
+def _services_to_check(view: View) -> list[Service]:
+    """Return all services but those that get no problem until the store changes."""
+    survey = PlacementAnalyzer(view)
+    down = {node.id for node in view.all(Node) if node.status.state is NodeState.DOWN}
+
+    def is_sound(service: Service) -> bool:
+        tasks = view.find(Task, service_id=service.id)
+        status = count_service_tasks(service, tasks, down)
+        if not _is_settled(service, tasks, status):
+            return False
+        return next(check_service(survey, service, tasks, status, ()), None) is None
+
+    return [service for service in view.find(Service) if not is_sound(service)]
+
+
+def _is_settled(service: Service, tasks: Sequence[Task], status: ServiceStatus) -> bool:
+    """Whether the problems of `service` depend on no time, history or report of a node."""
+    if service.spec.mode.replicated is None or rebalance.has_unfinished_update(service):
+        return False
+    places = [task.node_id for task in tasks if task.desired_state.to_run]
+    if not len(places) == status.running_tasks == status.desired_tasks:
+        return False
+    return len(places) < 2 or len(set(places)) > 1  # or free room decides whether to spread them
 
 
 def sort_problems(problems: Sequence[Problem]) -> list[Problem]:
@@ -77,9 +102,13 @@ def with_task_errors(view: View, problem: Problem) -> Problem:
     """List the errors of tasks that `problem` quotes, so that a client can show each only once."""
     if problem.kind != "service":
         return problem
-    errors = {task.status.plain_error for task in view.find(Task, service_id=problem.id)} - {""}
+    errors = view.derive(_task_errors, problem.id)
     text = "\n".join(problem.reasons)
     return replace(problem, task_errors=tuple(sorted(error for error in errors if error in text)))
+
+
+def _task_errors(view: View, service_id: str) -> set[str]:
+    return {task.status.plain_error for task in view.find(Task, service_id=service_id)} - {""}
 
 
 def check_service(

@@ -150,7 +150,7 @@ def route_statuses(view: View, found: Iterable[ServiceRoute]) -> list[RouteStatu
             port=route.port,
             service=route.service.spec.name,
             service_id=route.service.id,
-            tasks=len(_serving(view, route.service.id)),
+            tasks=len(view.derive(_serving, route.service.id)),
             proxies=proxies,
             answer="",
             has_failed_proxies=has_failed_proxies,

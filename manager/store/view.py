@@ -5,7 +5,7 @@ changes take effect together or not at all.
 """
 
 import datetime as dt
-from collections.abc import Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from operator import attrgetter
 from typing import Any, TypeVar, cast
 
@@ -35,6 +35,7 @@ ENTRY_CHANGES_MAX = 500
 _AGE = attrgetter("created_at", "id")
 
 O = TypeVar("O", bound=Object)  # noqa: E741 - the stored kind, as usual for a type variable
+T = TypeVar("T")
 
 
 class View:
@@ -43,6 +44,15 @@ class View:
     def __init__(self, tables: Tables, version: int) -> None:
         self._tables = tables
         self.version = version
+        self._derived: dict[object, Any] = {}
+
+    def derive(self, function: Callable[..., T], *arguments: Hashable) -> T:
+        """Return `function(self, *arguments)`, called only once. Nobody may change the result."""
+        key = function, arguments
+        if key not in self._derived:
+            self._derived[key] = function(self, *arguments)
+        found: T = self._derived[key]
+        return found
 
     def fork(self) -> Tables:
         """Return a copy of the state. Changes of the copy do not affect the original."""
@@ -108,6 +118,10 @@ class Tx(View):
     def now(self) -> dt.datetime:
         """Return the time that the written objects get."""
         return self._now
+
+    def derive(self, function: Callable[..., T], *arguments: Hashable) -> T:
+        """Keep nothing, because the next write may outdate it."""
+        return function(self, *arguments)
 
     def set_commit_index(self, index: int) -> None:
         """Fill in the index of the log entry that contains the changes."""

@@ -17,14 +17,18 @@ from common.compose.stack_spec import convert_stack
 from common.model.deployment import Deployment
 from common.model.service import Service
 from common.volumes import service_kind
+from manager import role_manager
+from manager.acme import dns_lookup, https_checks
 from manager.api import services as service_api
 from manager.api import stack_stop
 from manager.backups import coverage
 from manager.backups.restore import recovery_groups
 from manager.deployments import health_rule
+from manager.diagnosis import service_problems
 from manager.dispatcher.assignments import endpoint_tracker
 from manager.dry_run.planner import Planner
 from manager.orchestrator import dependencies, volume_home_reconciler
+from manager.routes import listing
 from manager.routes.monitor import RouteMonitor
 from manager.scheduler import scheduler
 from manager.specs import extensions, local_volumes
@@ -200,6 +204,54 @@ async def test_an_idle_cluster_does_not_look_for_volumes_to_back_up(monkeypatch,
         with counting(coverage, "covered_volumes") as searches:
             await asyncio.sleep(60)
         assert not searches.call_count
+
+
+async def test_alerts_check_services_and_volumes_again_only_after_a_change(monkeypatch, tmp_path):
+    BackupRepository(monkeypatch)
+    async with simulated_cluster() as cluster:
+        await deploy_stores(cluster, 1, 1)
+        await cluster.shoal(f"backup enable {tmp_path}/repository --kit {tmp_path}/kit")
+        await cluster.shoal("alert add http://chat.test:8099/hook")
+        await asyncio.sleep(120)
+        with (
+            counting(service_problems, "check_service") as services,
+            counting(coverage, "intervals") as volumes,
+        ):
+            await asyncio.sleep(60)
+            assert (services.call_count, volumes.call_count) == (0, 0)
+            await cluster.shoal("node update --label-add disk=ssd m1")
+            await asyncio.sleep(60)
+            assert (services.call_count, volumes.call_count) == (1, 1)
+
+
+async def test_roles_are_planned_once_in_an_idle_minute_and_at_once_after_a_change():
+    async with simulated_cluster(workers=1) as cluster:
+        await asyncio.sleep(10)
+        with counting(role_manager, "plan_role_changes") as plans:
+            await asyncio.sleep(60)
+            assert plans.call_count == 1
+            await cluster.shoal("node update --label-add disk=ssd w1")
+            await asyncio.sleep(0.1)
+            assert plans.call_count == 2
+
+
+async def test_the_visits_of_a_diagnosis_read_the_name_servers_once():
+    async with simulated_cluster() as cluster:
+        labels = {"shoal.route": "a.test:80,b.test:80,c.test:80"}
+        await deploy_stores(cluster, 1, 1, deploy={"labels": labels})
+        await cluster.settle()
+        with counting(dns_lookup, "_servers") as reads, counting(https_checks, "visit") as visits:
+            await cluster.shoal("why")
+        assert (reads.call_count, visits.call_count) == (1, 3)
+
+
+async def test_probes_do_not_list_the_routes_of_a_service_again():
+    async with simulated_cluster() as cluster:
+        await deploy_stores(cluster, 1, 1, deploy={"labels": {"shoal.route": "a.test:80"}})
+        await cluster.shoal("why")
+        with counting(listing, "_served") as routes:
+            await cluster.shoal("why")
+        assert not routes.call_count
 
 
 async def test_the_task_of_a_service_with_many_volumes_is_not_noted_in_each_pass(monkeypatch):

@@ -28,6 +28,23 @@ def leading(delay_s: float = 0) -> tuple[Store, MemoryProposer]:
     return store, proposer
 
 
+async def test_a_view_derives_a_result_once_and_a_transaction_each_time() -> None:
+    store = memory_store()
+
+    def names(view: View) -> list[str]:
+        return [service.spec.name for service in view.all(Service)]
+
+    def write(tx: Tx) -> list[str]:
+        assert tx.derive(names) == []
+        tx.put(build.service("web"))
+        return tx.derive(names)
+
+    before = store.view()
+    assert before.derive(names) is before.derive(names)
+    assert await store.update(write) == ["web"]
+    assert (before.derive(names), store.view().derive(names)) == ([], ["web"])
+
+
 async def test_objects_are_found_by_id_and_by_index() -> None:
     store = memory_store()
     web = build.service("web")
