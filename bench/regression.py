@@ -10,7 +10,7 @@
 Both versions run at once on one core, and so take turns in the kernel's time slices. `scale`,
 `whole` and `store` call the inside of the code, so each version runs its own copy of them. The exit
 code is 1 if the median turn takes more than 1.15 times the CPU time of the release, or if `growth`
-misses a goal.
+misses a goal. Among 50 stacks, an idle minute and a drain have lower limits beside 0.8.0.
 """
 
 import argparse
@@ -33,6 +33,7 @@ from typing import NamedTuple
 
 from bench.lab_service import NETWORK, LabService, cpu_time
 from bench.release import shoal_site
+from bench.scale import goals
 from common.release_versions import is_older
 from lab import release
 from lab.cluster import Cluster
@@ -42,6 +43,10 @@ from lab.scenario import SERVICE, Scenario
 from tests.support.finders.arguments import release_code
 
 LIMIT = 1.15
+# The goals among 50 stacks: an idle minute of 300 ms where 0.8.0 takes 908, and a drain of 1 s
+# where it takes 5.9. They are ratios, because the times themselves follow the speed of the host.
+GOALS_RELEASE = "0.8.0"
+GOALS = {"stacks-50, idle minute": 300 / 908, "stacks-50, drain": 1 / 5.9}
 TURNS = 3
 SCALE_CASES = {
     "100,000 tasks of one service": "a.create",
@@ -61,6 +66,25 @@ began = time.process_time()
 asyncio.run(store.measure(10_000))
 print(time.process_time() - began)
 """
+IDLE_MINUTES = 5  # for a goal; the ratio of a single one varies by a tenth
+# Prints an empty line before each operation and each idle minute, and waits for one.
+WHOLE = """
+import sys
+from bench.scale import whole
+
+def in_step(operate, times):
+    async def wait_and_operate(operations):
+        for _ in range(times):
+            print(file=sys.__stdout__, flush=True)
+            sys.__stdin__.readline()
+            await operate(operations)
+    return wait_and_operate
+
+for name, each in whole.OPERATIONS.items():
+    whole.OPERATIONS[name] = in_step(each, int(sys.argv[2]) if name == "idle minute" else 1)
+print(*whole.OPERATIONS, sep=";")
+whole.print_row(sys.argv[1])
+"""
 SHOAL = "from cli.start import main; main()"
 
 Figures = dict[str, float]  # what was measured -> seconds of CPU time
@@ -79,9 +103,9 @@ class Comparison(NamedTuple):
     def ratio(self) -> float:
         return self.now / self.before
 
-    @property
-    def is_slower(self) -> bool:
-        return self.ratio > LIMIT
+    def is_slower(self, version: str) -> bool:
+        """Whether the ratio is over its limit, if `before` is the time of `version`."""
+        return self.ratio > (GOALS.get(self.what, LIMIT) if version == GOALS_RELEASE else LIMIT)
 
 
 def compare(before: Sequence[Figures], now: Sequence[Figures]) -> list[Comparison]:
@@ -140,7 +164,27 @@ def scale(what: str, code: Path, meet: Meet) -> Figures:
 
 
 def whole(size: str, code: Path, meet: Meet) -> Figures:
-    return {size: _cpu_s(_python(code, "-m", "bench.scale", "--whole", "--here", size))}
+    """Both versions begin each operation together, or a short one could meet another speed."""
+    with_goals = [what for what in GOALS if what.startswith(f"{size},")]
+    idle_minutes = IDLE_MINUTES if with_goals else 1
+    command, said = [sys.executable, "-c", WHOLE, size, str(idle_minutes)], []
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, cwd=code, stdin=pipe, stdout=pipe, text=True) as child:
+        assert child.stdin is not None
+        assert child.stdout is not None
+        for line in child.stdout:
+            if line.strip():
+                said.append(line.strip())
+            else:
+                meet()
+                print(file=child.stdin, flush=True)
+    if child.returncode:
+        raise subprocess.CalledProcessError(child.returncode, f"bench.scale --whole {size}")
+    operations, row = said
+    times = zip(operations.split(";"), goals.cells(row), strict=True)
+    single = {f"{size}, {operation}": cpu_ms / 1000 for operation, (cpu_ms, _) in times}
+    single[f"{size}, idle minute"] /= idle_minutes
+    return {size: _cpu_s(row)} | {what: single[what] for what in with_goals}
 
 
 def _cpu_s(said: str) -> float:
@@ -283,15 +327,16 @@ def main() -> None:
                 line = (
                     f"{part:<10}{row.what:<34}{row.before:>10.2f}{row.now:>8.2f}{row.ratio:>8.2f}"
                 )
-                print(line + ("  slower" if row.is_slower else ""), flush=True)
-                if row.is_slower:
+                is_slower = row.is_slower(args.release)
+                print(line + ("  over its limit" if is_slower else ""), flush=True)
+                if is_slower:
                     slower.append(part)
     growth = [sys.executable, "-m", "bench.scale", "--whole", *GROWTH_SIZES]
     has_missed = "growth" in args.parts and subprocess.call(growth, cwd=release.PRESENT) != 0
     print(f"load average {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
     if slower:
         parts = ", ".join(dict.fromkeys(slower))
-        sys.exit(f"more than {LIMIT} times the CPU time of {args.release}: {parts}")
+        sys.exit(f"too much CPU time beside {args.release}: {parts}")
     if has_missed:
         sys.exit("growth misses a goal")
 

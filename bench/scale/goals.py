@@ -5,24 +5,21 @@ from collections.abc import Iterator, Mapping, Sequence
 
 GROWTH_MAX = 12  # times the CPU time, at ten times the size
 STALL_MAX_MS = 100  # a fifth of the shortest election timeout
-CPU_MAX_MS = {("stacks-50", "idle minute"): 300, ("stacks-50", "drain"): 1000}
 
 
 def misses(rows: Mapping[str, str], operations: Sequence[str]) -> Iterator[str]:
     """Yield each goal that is missed. `rows` has the printed lines by the names of their sizes."""
     for name, row in rows.items():
-        for operation, (cpu_ms, stall_ms) in zip(operations, _cells(row), strict=True):
-            if cpu_ms > (most_ms := CPU_MAX_MS.get((name, operation), cpu_ms)):
-                yield f"{name}, {operation}: {cpu_ms} ms, over {most_ms}"
+        for operation, (_, stall_ms) in zip(operations, cells(row), strict=True):
             if stall_ms > STALL_MAX_MS:
                 yield f"{name}, {operation}: a callback takes {stall_ms} ms, over {STALL_MAX_MS}"
         if (tenfold := f"{name}0") not in rows:
             continue
-        columns = zip(operations, _cells(row), _cells(rows[tenfold]), strict=True)
+        columns = zip(operations, cells(row), cells(rows[tenfold]), strict=True)
         for operation, (usual_ms, _), (large_ms, _) in columns:
             if large_ms > GROWTH_MAX * usual_ms:
                 yield f"{tenfold}, {operation}: {large_ms} ms, over {GROWTH_MAX} times {usual_ms}"
 
 
-def _cells(row: str) -> list[tuple[int, int]]:
+def cells(row: str) -> list[tuple[int, int]]:
     return [(int(cpu), int(stall)) for cpu, stall in re.findall(r"(\d+)/(\d+)", row)]

@@ -28,12 +28,21 @@ def turns(*seconds):
 )
 def test_the_medians_decide(before, now, is_slower):
     [row] = compare(turns(*before), turns(*now))
-    assert row.is_slower == is_slower
+    assert row.is_slower("0.8.0") == is_slower
+
+
+@pytest.mark.parametrize(
+    ("what", "before", "most"), [("stacks-50, idle minute", 908, 300), ("stacks-50, drain", 59, 10)]
+)
+def test_fifty_stacks_have_goals_beside_one_release(what, before, most):
+    assert not Comparison(what, before, most - 0.1).is_slower("0.8.0")
+    assert Comparison(what, before, most + 0.1).is_slower("0.8.0")
+    assert not Comparison(what, before, before).is_slower("0.9.0")
 
 
 def test_a_quicker_figure_does_not_hide_a_slower_one():
     rows = compare([{"start": 10, "update": 1}], [{"start": 5, "update": 2}])
-    assert [(row.what, row.ratio, row.is_slower) for row in rows] == [
+    assert [(row.what, row.ratio, row.is_slower("0.8.0")) for row in rows] == [
         ("start", 0.5, False),
         ("update", 2, True),
     ]

@@ -22,16 +22,3 @@ def test_a_long_callback_and_more_than_twelvefold_growth_are_missed_goals():
         "stacks-50, why: 121 ms, over 12 times 10",
         "stacks-50, plan: a callback takes 101 ms, over 100",
     ]
-
-
-def test_fifty_stacks_have_goals_for_an_idle_minute_and_a_drain():
-    def misses(idle_ms, drain_ms):
-        cells = dict.fromkeys(whole.OPERATIONS, 5000) | {"idle minute": idle_ms, "drain": drain_ms}
-        row = " ".join(f"{cpu_ms}/1" for cpu_ms in cells.values())
-        return list(goals.misses({"stacks-50": row, "routes-500": row}, list(cells)))
-
-    assert misses(300, 1000) == []
-    assert misses(301, 1001) == [
-        "stacks-50, idle minute: 301 ms, over 300",
-        "stacks-50, drain: 1001 ms, over 1000",
-    ]
