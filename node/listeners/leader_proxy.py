@@ -149,7 +149,7 @@ async def _send_request(
         attempt=attempt,
     )
     limit_s = None if request.get(IS_ENDLESS) else ANSWER_S
-    # A follower that has missed some heartbeats knows no leader, although that may still answer.
+    # After missed heartbeats, a follower forgets its leader, which may still answer.
     patience_s = 0.0 if _only_reads(request) else LEADER_WAIT_S
     loss = _wait_until_lost(manager, leader, patience_s)
     async with race(ask, loss, timeout_s=limit_s) as (asking, losing):
@@ -167,7 +167,7 @@ def _only_reads(request: web.Request) -> bool:
 
 
 async def _wait_until_lost(manager: ForwardingManager, leader: str, patience_s: float) -> None:
-    """Return when another manager leads, or when none has been known for `patience_s` seconds."""
+    """Return when a new leader is elected, or after `patience_s` seconds without a leader."""
     while True:
         await manager.wait_for_new_leader(leader)
         try:

@@ -456,7 +456,7 @@ class ImageReplicator:
             if node.listener and node.id not in managers and node.status.state is NodeState.READY
         ]
         chosen = [*managers.items(), *self._rng.sample(workers, min(len(workers), WORKERS_QUERIED))]
-        # Each image would otherwise wait for a connection to them.
+        # Asking a node that is down costs a connection timeout for each image.
         chosen.sort(key=lambda peer: _is_node_down(manager, peer[0]))
         return [
             ImagePeer(node_id=id, address=address, has=True)

@@ -52,6 +52,7 @@ def test_a_lost_slot_comes_before_one_that_was_scaled_away_during_a_stop(image):
         ({"container_spec": WITH_HOME}, [task("n1"), task("n2"), STOPPED], [2, 3]),
         ({"image": PLAIN}, [task("n1"), task("n2"), STOPPED], [2]),
         ({"image": NUMBERED}, [STOPPED, task("n1"), task("n2")], [3]),
+        ({"image": NUMBERED}, [task("n1"), STOPPED, task("n2")], [2, 3]),
         ({"image": NUMBERED}, [task("n1"), task("n2"), past("n1")], [2]),
     ],
 )
