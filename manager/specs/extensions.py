@@ -14,6 +14,7 @@ from typing import Any
 
 from common.docker import value_syntax
 from common.errors import Invalid
+from common.identity_cache import cache_by_identity
 from common.model import extension_labels, route_label, sidecars
 from common.model.service import ServiceSpec
 from common.protocol import route_options
@@ -184,6 +185,7 @@ class ServiceExtensions:
 
 
 _NONE = ServiceExtensions()
+_FEW_LABELS = 20  # searching so many costs less than a place in a cache
 
 
 def parse_stored(spec: ServiceSpec) -> ServiceExtensions:
@@ -193,15 +195,22 @@ def parse_stored(spec: ServiceSpec) -> ServiceExtensions:
     such a label, and it must not stop the loops of the leader, which use this function.
     """
     try:
-        return parse_labels(spec)
+        return (_parse_many if len(spec.labels) > _FEW_LABELS else _parse)(spec.labels)
     except Invalid:
         return _NONE
 
 
 def parse_labels(spec: ServiceSpec) -> ServiceExtensions:
     """Return the settings in the labels of `spec`. Raises Invalid."""
-    own = [label for label in spec.labels.items() if label[0].startswith(extension_labels.PREFIX)]
-    return _read(tuple(own), spec.labels.get(extension_labels.STACK, "")) if own else _NONE
+    return _parse(spec.labels)
+
+
+def _parse(labels: dict[str, str]) -> ServiceExtensions:
+    own = [label for label in labels.items() if label[0].startswith(extension_labels.PREFIX)]
+    return _read(tuple(own), labels.get(extension_labels.STACK, "")) if own else _NONE
+
+
+_parse_many = cache_by_identity(_parse)
 
 
 @functools.lru_cache(maxsize=1024)  # each rule asks again, for each task and volume

@@ -21,6 +21,7 @@ from common.model.service import Service, ServiceSpec
 from common.model.task import ContainerSpec, LogDriver, Task, TaskState, TaskStatus
 
 _ALL_CAPABILITIES = -1  # a mask
+_STEPS_A_SPEC = 100  # what it costs to check one without templates, for `run_cpu_bound`
 
 
 async def check_service_specs(
@@ -35,7 +36,7 @@ async def check_service_specs(
     from manager.api.admission import admit_service
 
     async def refusals(some: Sequence[ServiceSpec]) -> list[ShoalError | None]:
-        steps = task_template.estimate_render_cost(*some)
+        steps = len(some) * _STEPS_A_SPEC + task_template.estimate_render_cost(*some)
         return await run_cpu_bound(steps, lambda: [_refusal(one, config) for one in some])
 
     for spec, error in zip(specs, await refusals(specs), strict=True):

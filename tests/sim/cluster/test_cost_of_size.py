@@ -3,6 +3,8 @@
 import asyncio
 from unittest.mock import AsyncMock, Mock, patch
 
+import pytest
+
 from common import cpu_offload
 from common.model.mounts import Mount
 from common.model.network import Network
@@ -14,6 +16,7 @@ from manager.backups import coverage
 from manager.deployments import garbage_collector, losses, replica_counts
 from manager.queries import ephemeral_data, stacks
 from manager.routes import status
+from node.api.cluster import spec_validation
 from tests.sim.cluster.steps import deploy
 from tests.support.cluster.cluster import simulated_cluster
 from tests.support.fakes.counted_reads import count_reads
@@ -84,6 +87,14 @@ async def test_a_stack_of_fifty_services_is_written_in_a_thread(monkeypatch):
         for count in (6, 50):
             await deploy(cluster, f"a{count}", {f"s{n}": {"image": "web:1"} for n in range(count)})
         assert in_thread == [False, True]
+
+
+@pytest.mark.parametrize(("count", "expected"), [(6, False), (60, True)])
+async def test_the_specs_of_many_services_are_checked_in_a_thread(monkeypatch, count, expected):
+    async with simulated_cluster() as cluster:
+        in_thread = record_threads(monkeypatch, spec_validation, "_refusal")
+        await deploy(cluster, "a", {f"s{n}": {"image": "web:1"} for n in range(count)})
+        assert any(in_thread) == expected  # the preflight takes one spec in each turn of the loop
 
 
 async def test_the_overview_of_backups_is_made_in_a_thread(monkeypatch):

@@ -15,7 +15,7 @@ from common.compose.project import LoadOptions, load_project
 from common.compose.section_reader import Section
 from common.compose.stack_spec import convert_stack
 from common.model.deployment import Deployment
-from common.model.service import Service
+from common.model.service import Service, ServiceSpec
 from common.volumes import service_kind
 from manager import role_manager
 from manager.acme import dns_lookup, https_checks
@@ -90,6 +90,14 @@ async def test_the_mounts_of_a_service_are_read_equally_often_however_many_they_
             return scans.call_count + kinds.call_count
 
     assert await reads(40) < await reads(10) + 30
+
+
+def test_many_labels_are_searched_once_for_the_settings():
+    labels = {f"label{number}": "1" for number in range(100)} | {"shoal.volumes": "home"}
+    spec = ServiceSpec(name="web", labels=labels)
+    with patch.object(extensions, "_read", wraps=extensions._read) as reads:
+        assert [extensions.parse_stored(spec).volumes for _ in range(3)] == ["home"] * 3
+    assert reads.call_count == 1
 
 
 async def test_why_finds_the_volumes_that_a_service_waits_for_together_once():
