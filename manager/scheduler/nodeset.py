@@ -35,6 +35,7 @@ from manager.scheduler.task_resources import (
 )
 from manager.scheduler.task_sizes import TaskSizes
 from manager.scheduler.volume_set import VolumeSet
+from manager.store.view import View
 
 # Stored in globals, because a lookup in the enum takes ten times as long.
 _READY, _UNKNOWN, _ACTIVE = NodeState.READY, NodeState.UNKNOWN, Availability.ACTIVE
@@ -78,6 +79,7 @@ class NodeSet:
 
     def __init__(self) -> None:
         self._infos: dict[str, NodeInfo] = {}
+        self._compared: tuple[object, bool] = None, False  # the last answer of `has_nodes_of`
         self._entries: dict[str, _Entry] = {}
         # Ready nodes, sorted by the number of tasks that should run, and then by load.
         self._ready = RankedSet[NodeInfo]()
@@ -170,6 +172,7 @@ class NodeSet:
         if info.node is None or _labels(info.node) != _labels(node):
             self._census.update_node(info.node, node, info.active_of)
         info.node = node
+        self._compared = None, False
         if node.status.state is _UNKNOWN and node.spec.availability is _ACTIVE:
             self._unknown.setdefault(node.id, node.updated_at)
         else:
@@ -231,6 +234,7 @@ class NodeSet:
         if info is not None:
             self._census.update_node(info.node, None, info.active_of)
             info.node = None
+            self._compared = None, False
             self.sizes.forget(node_id)
             self._unknown.pop(node_id, None)
             self._untried.discard(node_id)
@@ -244,6 +248,15 @@ class NodeSet:
     def all(self) -> list[NodeInfo]:
         """Return all known nodes, ready or not, in the order in which they were added."""
         return [info for info in self._infos.values() if info.node is not None]
+
+    def has_nodes_of(self, view: View) -> bool:
+        """Whether the records have exactly the nodes of `view`, each in its version there."""
+        revision = view.revision(Node)
+        if self._compared[0] is not revision:
+            known = self.all()
+            is_same = all(view.get(Node, info.id) is info.node for info in known)
+            self._compared = revision, is_same and len(known) == view.count(Node)
+        return self._compared[1]
 
     @property
     def count(self) -> int:

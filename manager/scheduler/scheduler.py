@@ -383,6 +383,9 @@ class Scheduler:
         found: dict[str, Task] = {}
         if not self._knows or self._nodes.node_wait_deadline(now) is not None:
             return found
+        # By outdated records, a task could get an unsuitable node, or miss a better one.
+        if not self._nodes.has_nodes_of(tx):
+            return found
         self._read_reports()
         self._read_silence(tx, now)
         arrivals = self._nodes.zone_arrival_count
@@ -424,11 +427,6 @@ class Scheduler:
         claims = bool(self._nodes.required_resources(tasks[0]).amount.generic)
         for task in tasks:
             if (id := placed.get(task.id)) is None:
-                continue
-            # If the node has changed and the event has not arrived yet, the node may be unsuitable
-            # now.
-            if tx.get(Node, id) is not self._node(id):
-                self._nodes.remove_task(task.id)
                 continue
             claimed = self._nodes.claim_generic_resources(task.id) if claims else ()
             self._placed.add(task.id)

@@ -37,17 +37,22 @@ _AGE = attrgetter("created_at", "id")
 O = TypeVar("O", bound=Object)  # noqa: E741 - the stored kind, as usual for a type variable
 T = TypeVar("T")
 
+Derived = dict[object, Any]  # the results of `View.derive`
+
 
 class View:
     """A consistent state of all objects. `version` is the index of its last committed log entry."""
 
-    def __init__(self, tables: Tables, version: int) -> None:
+    def __init__(self, tables: Tables, version: int, derived: Derived | None = None) -> None:
         self._tables = tables
         self.version = version
-        self._derived: dict[object, Any] = {}
+        self._derived = {} if derived is None else derived
 
     def derive(self, function: Callable[..., T], *arguments: Hashable) -> T:
-        """Return `function(self, *arguments)`, called only once. Nobody may change the result."""
+        """Return `function(self, *arguments)`, called only once for each version of the store.
+
+        The result may depend on nothing else, such as the time or the caller. Nobody may change it.
+        """
         key = function, arguments
         if key not in self._derived:
             self._derived[key] = function(self, *arguments)
@@ -57,6 +62,10 @@ class View:
     def fork(self) -> Tables:
         """Return a copy of the state. Changes of the copy do not affect the original."""
         return self._tables.fork()
+
+    def revision(self, kind: type[Object]) -> object:
+        """Return an object that is replaced when a transaction first changes one of `kind`."""
+        return self._tables.table(kind)
 
     def get(self, kind: type[O], id: str) -> O | None:
         """Return the object with this id, or None."""
@@ -120,7 +129,7 @@ class Tx(View):
         return self._now
 
     def derive(self, function: Callable[..., T], *arguments: Hashable) -> T:
-        """Keep nothing, because the next write may outdate it."""
+        """Do not cache, because a transaction can still change."""
         return function(self, *arguments)
 
     def set_commit_index(self, index: int) -> None:

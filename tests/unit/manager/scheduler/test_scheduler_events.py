@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from common.ids import IdGenerator
 from common.model.base import Object
 from common.model.mounts import Mount
-from common.model.node import NodeState
+from common.model.node import Node, NodeState
 from common.model.task import ContainerSpec, Task, TaskState
 from manager import leader_loops
 from manager.control.chunked_iteration import exhaust_iterator
@@ -132,6 +132,31 @@ async def test_no_task_is_assigned_to_a_node_with_unread_changes() -> None:
     await store.update(lambda tx: tx.put(build.node("n1")))
     await loops.settle()
     assert await store.update(lambda tx: scheduler.place_new_tasks(tx, [new], now)) != {}
+
+
+@pytest.mark.parametrize("unread", ["has joined", "is ready again", "was removed"])
+async def test_a_task_is_left_to_the_scheduler_while_another_node_has_unread_changes(unread):
+    """That node may be the better one."""
+    store, scheduler = memory_store(), swarm_scheduler()
+    loops = Loops(store, scheduler)
+    web, now = build.service("web"), LoopClock().now()
+
+    async def is_placed(slot: int) -> bool:
+        new = build.task(web, slot=slot, state=S.PENDING)
+        return bool(await store.update(lambda tx: scheduler.place_new_tasks(tx, [new], now)))
+
+    await store.update(lambda tx: tx.put(build.node("n1")))
+    if unread != "has joined":
+        await store.update(lambda tx: tx.put(build.node("n2", state=NodeState.DOWN)))
+    await loops.settle()
+    assert await is_placed(1)
+    if unread == "was removed":
+        await store.update(lambda tx: tx.delete(Node, "n2"))
+    else:
+        await store.update(lambda tx: tx.put(build.node("n2")))
+    assert not await is_placed(2)
+    await loops.settle()
+    assert await is_placed(2)
 
 
 async def test_a_new_scheduler_assigns_no_tasks_before_all_data_is_read() -> None:
