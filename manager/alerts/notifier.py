@@ -24,7 +24,7 @@ from manager.api.manager_status import Managers
 from manager.history.shortages import NodePressure
 from manager.history.timeline import TimelineEntry
 from manager.routes.monitor import RouteMonitor
-from manager.store.store import Store, Tx, View
+from manager.store.store import Store, Tx
 
 log = logging.getLogger(__name__)
 
@@ -82,17 +82,13 @@ class Notifier:
     async def run(self, history: History) -> None:
         """Run until cancelled. Raises the errors of the store."""
         loop, errors, looks = asyncio.get_running_loop(), None, 0
-        view = self._store.view()
         while True:
             pause = loop.time() + LOOK_S
-            # The same view still has what the checks have derived from it.
-            if view.version != self._store.version:
-                view = self._store.view()
-            alerts = view.find(Alert)
+            alerts = self._store.view().find(Alert)
             if not alerts:
                 errors = None
             else:
-                problems = await self._problems(view, history)
+                problems = await self._problems(history)
                 if errors is None:
                     told = (one for alert in alerts for one in alert.told)
                     errors, looks = notifications.ErrorTracker(loop.time(), told), 0
@@ -104,12 +100,12 @@ class Notifier:
                 looks += 1
             await asyncio.sleep(max(pause - loop.time(), 1.0))
 
-    async def _problems(self, view: View, history: History) -> list[Problem] | None:
+    async def _problems(self, history: History) -> list[Problem] | None:
         # Imported on first use, because they take 1 MB, and many clusters have no alerts.
         from manager.diagnosis.checks import diagnose
         from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 
-        managers, now = self._managers(), self._clock.now()
+        view, managers, now = self._store.view(), self._managers(), self._clock.now()
         try:
             async with asyncio.timeout(DIAGNOSIS_S):
                 snapshot = ClusterSnapshot(

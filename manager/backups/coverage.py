@@ -121,6 +121,10 @@ def _own_label(view: View, record: VolumeRecord) -> str:
 
 def covered_volumes(view: View) -> list[CoveredVolume]:
     """Return the volumes to back up, sorted by name."""
+    return list(view.derive(_covered_volumes))
+
+
+def _covered_volumes(view: View) -> list[CoveredVolume]:
     covered: list[CoveredVolume] = []
     of_members: set[str] = set()
     for group in replication_groups.find_groups(view.all(Service)):
@@ -128,7 +132,7 @@ def covered_volumes(view: View) -> list[CoveredVolume]:
             of_members |= {volume.name for volume in replicated.volumes}
             covered += member_choices(view, replicated)[:1]
     for record in records.list_all(view):
-        if record.id not in of_members and (target := _target(view, record)):
+        if record.id not in of_members and (target := view.derive(_target_named, record.id)):
             covered.append(target)
     return sorted(covered, key=lambda target: target.name)
 
@@ -137,14 +141,14 @@ def find_covered_volume(view: View, volume: str) -> CoveredVolume | None:
     """Return how `volume` is backed up. For a member of a group, another one may stand in."""
     if replicated := member_volumes.find(view, volume):
         return next(iter(member_choices(view, replicated)), None)
-    return _target(view, records.get(view, volume))
+    return _target_named(view, volume)
 
 
 def refresh(view: View, target: CoveredVolume) -> CoveredVolume | None:
     """Return the same volume as it is now, or None if it is not backed up any more."""
     replicated = member_volumes.find(view, target.volume)
     if replicated is None:
-        return _target(view, records.get(view, target.volume))
+        return _target_named(view, target.volume)
     choices = member_choices(view, replicated)
     return next((choice for choice in choices if choice.volume == target.volume), None)
 
@@ -187,6 +191,10 @@ def _healthy_task(view: View, member: replication_groups.Member, home: str) -> T
         if is_healthy and task.node_id == home and nodes.is_ready(view, home):
             return task
     return None
+
+
+def _target_named(view: View, volume: str) -> CoveredVolume | None:
+    return _target(view, records.get(view, volume))
 
 
 def _target(view: View, record: VolumeRecord) -> CoveredVolume | None:
@@ -330,7 +338,7 @@ def find_uncovered_data(view: View) -> list[MountWithoutBackup]:
 
 def _other_copies(view: View, record: VolumeRecord) -> MountWithoutBackup | None:
     """Describe the files that nodes have under a volume's name, besides those that are saved."""
-    saved = record.home if _target(view, record) else ""
+    saved = record.home if view.derive(_target_named, record.id) else ""
     copies = [copy for copy in records.existing_copies(record) if copy.node_id != saved]
     if record.is_bind_mount or not copies:
         return None

@@ -72,7 +72,7 @@ def backup_problems(snapshot: ClusterSnapshot) -> Iterator[Problem]:
         due = schedule.backup_due_at(plan, status, created_at)
         if every := intervals.get(name):
             by_label = schedule.backup_due_at(plan, status, created_at, every)
-            # No backup was due before its label was there, which came with a writer's change.
+            # A new interval counts from the last change of a service that writes to the volume.
             due = min(due, max(by_label, changed_at.get(name, now)))
         yield from _problems(plan, status, due, now, every, homes.get(name))
     for target in found:

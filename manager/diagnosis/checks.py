@@ -29,7 +29,7 @@ from manager.diagnosis.deployment_problems import (
 from manager.diagnosis.manager_problems import manager_problems
 from manager.diagnosis.node_problems import has_taken_port_of, host_name_problems, node_problems
 from manager.diagnosis.port_problems import port_problems
-from manager.diagnosis.route_probes import QUICK_S, exposed_services, probe_now
+from manager.diagnosis.route_probes import QUICK_S, probe_now
 from manager.diagnosis.route_problems import (
     maintenance_problems,
     open_route_problems,
@@ -48,6 +48,7 @@ from manager.diagnosis.stopped_stacks import stopped_stack_problems
 from manager.diagnosis.update_advice import held_drain_problems
 from manager.diagnosis.volume_change_problems import volume_change_problems
 from manager.routes import proxy_service
+from manager.routes.listing import exposed_services
 from manager.routes.monitor import RouteMonitor
 from manager.routes.readings import read_routes
 from manager.routes.status import PROBE_S

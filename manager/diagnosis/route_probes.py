@@ -10,7 +10,7 @@ from common.model.service import Service
 from common.waiting import at_most
 from manager.acme import https_checks
 from manager.routes import status
-from manager.routes.listing import is_exposed, service_routes
+from manager.routes.listing import service_routes
 from manager.routes.monitor import FAILURES_MIN, RouteMonitor
 from manager.routes.probes import Result, SharedProbes, loop_time
 from manager.store.view import View
@@ -43,11 +43,6 @@ def probe_if_due(
     Return whether some route or proxy has had no result since then.
     """
     return any(is_first for _, is_first in _start(monitor, whole, services, opened_at))
-
-
-def exposed_services(view: View) -> list[Service]:
-    """Return the services with routes or published ports."""
-    return list(filter(is_exposed, view.find(Service)))
 
 
 def concerns_proxy(services: Sequence[Service]) -> bool:

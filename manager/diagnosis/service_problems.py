@@ -90,7 +90,8 @@ def _is_settled(service: Service, tasks: Sequence[Task], status: ServiceStatus) 
     places = [task.node_id for task in tasks if task.desired_state.to_run]
     if not len(places) == status.running_tasks == status.desired_tasks:
         return False
-    return len(places) < 2 or len(set(places)) > 1  # or free room decides whether to spread them
+    # For replicas on one node, the warning depends on the free resources of the others.
+    return len(places) < 2 or len(set(places)) > 1
 
 
 def sort_problems(problems: Sequence[Problem]) -> list[Problem]:

@@ -14,7 +14,7 @@ from common.model.service import Service
 from common.model.task import stack_from_labels
 from manager.history import incidents
 from manager.routes import baselines, maintenance
-from manager.routes.listing import is_exposed, service_routes
+from manager.routes.listing import exposed_services, service_routes
 from manager.routes.monitor import RouteMonitor
 from manager.routes.port_status import start_limit
 from manager.routes.probes import loop_time
@@ -57,10 +57,9 @@ def detect_incidents(
         )
 
     failing: dict[str, Incident] = {}
-    for service in filter(is_exposed, view.all(Service)):
+    for service in exposed_services(view):
         for start, detail in _lasting_failures(view, monitor, service, now):
             failing[service.id] = new(IncidentKind.NO_ANSWER, service, start, detail)
-    for service in view.find(Service, routed=True):
         for route in service_routes(service):
             errors = traffic.persistent_errors(route.name, now - WINDOW, now)
             if errors and route.check != routes.CHECK_OFF:
@@ -88,6 +87,8 @@ def _lasting_failures(
         has_started = now - port.task.updated_at >= start_limit(port.target, port.listeners)
         if port.is_open is False and port.name in answers and has_started:
             yield now, f"published port {port.published}"
+    if not monitor.pages.has_failures:
+        return
     names = [route.name for route in service_routes(service) if not maintenance.find(view, route)]
     for name in names + [page.name for page in monitor.port_pages(view, [service])]:
         result = monitor.pages.results.get(name)

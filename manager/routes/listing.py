@@ -1,5 +1,7 @@
 """Finds the routes of all services in the store."""
 
+from collections.abc import Sequence
+
 import msgspec
 
 from common.identity_cache import cache_by_identity
@@ -56,6 +58,15 @@ def is_exposed(service: Service) -> bool:
     return extension_labels.ROUTE in service.spec.labels or bool(service.endpoint.ports)
 
 
+def exposed_services(view: View) -> Sequence[Service]:
+    """Return the services with routes or published ports, the oldest first."""
+    return view.derive(_exposed_services)
+
+
+def _exposed_services(view: View) -> list[Service]:
+    return list(filter(is_exposed, view.find(Service)))
+
+
 def service_routes(service: Service) -> list[ServiceRoute]:
     """Return the routes of `service`; none if it is being removed."""
     if service.pending_delete or extension_labels.ROUTE not in service.spec.labels:
@@ -108,6 +119,10 @@ def _served(service: Service, route: Route, options: route_options.Options) -> S
 
 def all_routes(view: View) -> list[ServiceRoute]:
     """Return all routes of the cluster, sorted by host and path."""
+    return list(view.derive(_all_routes))
+
+
+def _all_routes(view: View) -> list[ServiceRoute]:
     found = (
         route for service in view.find(Service, routed=True) for route in service_routes(service)
     )

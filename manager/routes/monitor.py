@@ -33,7 +33,7 @@ from common.model.service import Service, ServiceBaseline
 from common.protocol.problem import HttpsProblem
 from common.waiting import wait_for_event
 from manager.routes import baselines, maintenance, port_pages, status, traffic_history
-from manager.routes.listing import all_routes, is_exposed, service_routes
+from manager.routes.listing import all_routes, exposed_services, is_exposed, service_routes
 from manager.routes.port_status import PortResults, PortStatus
 from manager.routes.probes import Result, SharedProbes, ended_within, loop_time
 from manager.routes.status import RouteStatus
@@ -118,8 +118,12 @@ class RouteMonitor:
         """Return the published ports that have spoken HTTP. They are tried like routes."""
         return [page for each in services for page in port_pages.watched(view, each, self._own_id)]
 
-    def watched_pages(self, view: View, services: Sequence[Service]) -> list[RouteStatus]:
+    def watched_pages(self, view: View, services: Sequence[Service]) -> Sequence[RouteStatus]:
         """Return the routes and published ports of `services` whose responses are judged."""
+        return view.derive(self._watched_pages, tuple(service.id for service in services))
+
+    def _watched_pages(self, view: View, service_ids: Iterable[str]) -> list[RouteStatus]:
+        services = [service for id in service_ids if (service := view.get(Service, id))]
         return status.sample_services(view, services) + self.port_pages(view, services)
 
     def _web_ports(self, view: View, services: Iterable[Service]) -> list[RouteStatus]:
@@ -270,7 +274,7 @@ class RouteMonitor:
             present = all_routes(view)
             names = {route.name for route in present}
             nodes = status.proxy_nodes(view)
-            published = self._web_ports(view, filter(is_exposed, view.all(Service)))
+            published = self._web_ports(view, exposed_services(view))
             self.pages.keep_only(names | {page.name for page in published})
             self.visits.keep_only({route.host for route in present})
             self.proxies.keep_only({node.id for node in nodes})

@@ -68,7 +68,7 @@ class SharedProbes(Generic[R]):
         for name in random.sample(list(probes), len(probes)):
             flights = self._flights.get(name, [])
             if not flights or flights[-1].sent_at < since:
-                flight = _Flight[R]()
+                flight: _Flight[R] = _Flight()
                 flight.task = self._spawn(self._run(name, flight, probes[name], places))
                 self._flights[name] = [*flights, flight]
         return {name: self._flights[name][-1].task for name in probes}
@@ -83,6 +83,11 @@ class SharedProbes(Generic[R]):
         sent = [flight.sent_at for flight in self._flights.get(name, ())]
         newer = [at for at in sent if result is None or at >= result.sent_at]
         return max(loop_time() - min(newer, default=math.inf), 0)
+
+    @property
+    def has_failures(self) -> bool:
+        """Whether `has_failed` holds for any target."""
+        return bool(self._first_failures)
 
     def has_failed(self, name: str) -> bool:
         """Whether the last probe of `name` has failed, even if its result is gone."""

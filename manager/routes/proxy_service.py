@@ -61,6 +61,10 @@ SPEC = ServiceSpec(
 
 def find(view: View) -> Service | None:
     """Return the proxy's service, or None."""
+    return view.derive(_find)
+
+
+def _find(view: View) -> Service | None:
     named = view.find(Service, name=proxy_network.PROXY)
     return next((one for one in named if proxy_network.is_proxy(one.spec)), None)
 

@@ -213,7 +213,7 @@ def sample_services(view: View, services: Iterable[Service]) -> list[RouteStatus
 def proxy_nodes(view: View) -> list[Node]:
     """Return the nodes on which a proxy runs."""
     proxy = proxy_service.find(view)
-    return _serving(view, proxy.id) if proxy is not None else []
+    return list(view.derive(_serving, proxy.id)) if proxy is not None else []
 
 
 def _has_failed_proxies(view: View) -> bool:

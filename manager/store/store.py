@@ -25,7 +25,7 @@ from common.model.caller_context import current_caller
 from manager.store import snapshot_codec
 from manager.store.change import PROVISIONAL, Event, apply_change, decode_entry
 from manager.store.tables import KINDS, Tables
-from manager.store.view import Tx, View
+from manager.store.view import Derived, Tx, View
 from manager.store.watch import (
     BYTES_MAX,
     COMMITS_MAX,
@@ -71,6 +71,7 @@ class Store:
         self._guard = guard
         self._tables = Tables()
         self._version = 0
+        self._derived: Derived = {}  # shared by all views of this version
         self._ring = CommitBuffer(commits_max, events_max, bytes_max)
         self._pipeline: WritePipeline | None = None
         self._proposals: set[asyncio.Task[None]] = set()
@@ -85,7 +86,7 @@ class Store:
 
     def view(self) -> View:
         """Return the current committed state, as far as the current caller may see it."""
-        return self.visible_view(View(self._tables, self._version))
+        return self.visible_view(View(self._tables, self._version, self._derived))
 
     def visible_view(self, view: View) -> View:
         """Return what the current caller may see of `view`."""
@@ -285,6 +286,7 @@ class Store:
     def _commit(self, index: int, tables: Tables, events: list[Event], size: int) -> None:
         self._tables = tables
         self._version = index
+        self._derived = {}
         if events:
             self._ring.push(index, events, size)
 

@@ -13,6 +13,7 @@ from common.protocol.port_checks import PortCheck, PortFault, PortReport, Target
 from common.waiting import at_most
 from manager.dispatcher.assignments.endpoint_entries import previous_ports
 from manager.routes import baselines
+from manager.routes.listing import exposed_services
 from manager.routes.port_status import PortStatus
 from manager.store.store import Store, View
 
@@ -112,7 +113,7 @@ class PortChecks:
     async def _plan_checks(self, only: Collection[str] | None = None) -> dict[str, PortCheck]:
         view = self._store.view()
         by_node: dict[str, dict[TargetPorts, list[str]]] = {}
-        for service in list(filter(_is_checked, view.all(Service))):
+        for service in filter(_is_checked, exposed_services(view)):
             answers = baselines.stored_answers(view, service.id)
             for task in view.find(Task, service_id=service.id):
                 if only is not None and task.node_id not in only:

@@ -39,7 +39,8 @@ class Reachability:
                 found += node
             else:
                 first = self._round * share % len(node)
-                found += [*node, *node][first : first + share]
+                found += node[first : first + share]
+                found += node[: max(first + share - len(node), 0)]
         # A task that restarts alone must not wait for its turn.
         return list({*found, *self._silent_since}) if len(self._silent_since) <= PINGS else found
 

@@ -29,8 +29,12 @@ def parse_route_counters(text: str, state: HAProxyState) -> list[RouteCounters]:
 
     def number(backend: str, *names: str) -> int:
         row = rows[backend]
-        values = (row[columns[name]] for name in names if columns.get(name, len(row)) < len(row))
-        return sum(int(value) for value in values if value.isdecimal())
+        total = 0
+        for name in names:
+            index = columns.get(name, len(row))
+            if index < len(row) and row[index].isdecimal():
+                total += int(row[index])
+        return total
 
     return [
         RouteCounters(

@@ -233,7 +233,8 @@ async def _changes(manager: "Manager", clock: Clock) -> AsyncGenerator[object, N
     """Yield an overview of the cluster, and then each change, while `manager` leads."""
     # Imported on first use, because only managers need them.
     from manager.diagnosis.console_overview import KINDS, ConsoleOverview
-    from manager.diagnosis.route_probes import exposed_services, probe_if_due
+    from manager.diagnosis.route_probes import probe_if_due
+    from manager.routes.listing import exposed_services
     from manager.routes.readings import read_routes
     from manager.store.watch import WatchLagged
 

@@ -21,10 +21,11 @@ from common.protocol.usage_history import RouteTraffic
 from common.readiness_verdict import VerdictState
 from manager.diagnosis.cluster_snapshot import ClusterSnapshot
 from manager.diagnosis.deployment_problems import deployment_problems
-from manager.diagnosis.route_probes import QUICK_S, exposed_services, probe_now
+from manager.diagnosis.route_probes import QUICK_S, probe_now
 from manager.diagnosis.route_problems import probed_problems
 from manager.history.route_incidents import detect_incidents
 from manager.routes import proxy_service
+from manager.routes.listing import exposed_services
 from manager.routes.monitor import RouteMonitor
 from manager.routes.readings import read_routes
 from manager.routes.traffic_history import STEP, TrafficHistory

@@ -40,7 +40,7 @@ async def test_a_view_derives_a_result_once_and_a_transaction_each_time() -> Non
         return tx.derive(names)
 
     before = store.view()
-    assert before.derive(names) is before.derive(names)
+    assert before.derive(names) is store.view().derive(names)
     assert await store.update(write) == ["web"]
     assert (before.derive(names), store.view().derive(names)) == ([], ["web"])
 
