@@ -31,6 +31,8 @@ log = logging.getLogger(__name__)
 
 # Seconds after which to repeat a change that Raft refused, for example because of a missing quorum.
 RETRY_S = 1.0
+# Seconds between rounds without a step. A change of nodes or members begins a round at once.
+IDLE_S = 60.0
 # Seconds between two checks whether a new manager has caught up. This is short, because a user may
 # be waiting for the new manager.
 LEARNER_S = 0.1
@@ -144,14 +146,14 @@ class RoleManager:
     async def _watch_nodes(self, news: asyncio.Event) -> None:
         with self._store.watch(kinds=frozenset({Node})) as watcher:
             while True:
+                news.set()  # also at first, for a change from before the watch began
                 await watcher.wait()
-                news.set()
 
     async def _watch_members(self, news: asyncio.Event) -> None:
         status = self._raft.status
         while True:
-            status = await self._raft.wait_change(status)
             news.set()
+            status = await self._raft.wait_change(status)
 
     async def _round(self) -> float:
         """Run the next steps until one fails, and forget nodes that were removed long ago.
@@ -175,7 +177,7 @@ class RoleManager:
                         self._refused.clear()  # all were tried, so each gets another turn
                     self._refused.add(step.id)
                 return LEARNER_S if isinstance(step, PromoteLearner) else RETRY_S
-        return RETRY_S
+        return RETRY_S if steps else IDLE_S
 
     async def _change(self, step: RoleStep) -> None:
         match step:

@@ -331,15 +331,15 @@ async def test_the_look_that_ends_a_deployment_evaluates_each_step_once():
         assert max(looks.values()) == 3
 
 
-async def test_a_diagnosis_lists_volumes_once_and_working_routes_twice():
+async def test_a_diagnosis_lists_volumes_and_working_routes_once():
     async with simulated_cluster() as cluster:
         await deploy_stores(cluster, 1, 1, deploy={"labels": {"shoal.route": "a.test:80"}})
         with (
             counting(local_volumes, "volume_record_names") as volumes,
-            counting(RouteMonitor, "watched_pages") as pages,
+            counting(RouteMonitor, "_watched_pages") as pages,
         ):
             await cluster.shoal("why")
-        assert (volumes.call_count, pages.call_count) == (1, 2)
+        assert (volumes.call_count, pages.call_count) == (1, 1)
 
 
 async def test_a_new_stack_is_not_searched_for_lost_variables():
