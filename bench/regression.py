@@ -66,7 +66,7 @@ began = time.process_time()
 asyncio.run(store.measure(10_000))
 print(time.process_time() - began)
 """
-IDLE_MINUTES = 5  # for a goal; the ratio of a single one varies by a tenth
+IDLE_MINUTES = 5  # averaged for a goal, because one minute's ratio varies by 10 %
 # Prints an empty line before each operation and each idle minute, and waits for one.
 WHOLE = """
 import sys

@@ -210,7 +210,7 @@ def writable_directories(container: ContainerSpec) -> tuple[Mount, ...]:
     return tuple(m for m in writable if m.type != "bind" or not PurePosixPath(m.target).suffix)
 
 
-@cache_by_identity  # each diagnosis asks, and each pass of the orchestrator
+@cache_by_identity  # called in each diagnosis and orchestrator pass
 def _with_state(
     container: ContainerSpec,
     kind: ServiceKind,

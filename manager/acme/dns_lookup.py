@@ -45,7 +45,7 @@ class NameServers:
 
 
 async def first_address(host: str, name_servers: NameServers) -> str | None:
-    """Return the first address of `resolve_host`. IPv6 is asked for only if there is no other."""
+    """Return an address, or None. Ask for IPv6 only if a server says that there is no IPv4."""
     for server in await name_servers.read():
         if (v4 := await _ask(server, host, _A)) is not None:
             return min(v4 or await _ask(server, host, _AAAA) or (), default=None)
