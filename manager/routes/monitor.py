@@ -120,11 +120,7 @@ class RouteMonitor:
 
     def watched_pages(self, view: View, services: Sequence[Service]) -> Sequence[RouteStatus]:
         """Return the routes and published ports of `services` whose responses are judged."""
-        return view.derive(self._watched_pages, tuple(service.id for service in services))
-
-    def _watched_pages(self, view: View, service_ids: Iterable[str]) -> list[RouteStatus]:
-        services = [service for id in service_ids if (service := view.get(Service, id))]
-        return status.sample_services(view, services) + self.port_pages(view, services)
+        return view.derive(_watched_pages, tuple(service.id for service in services), self._own_id)
 
     def _web_ports(self, view: View, services: Iterable[Service]) -> list[RouteStatus]:
         """Return the published ports that may speak HTTP, of those services that are in a stack."""
@@ -432,6 +428,12 @@ class RouteMonitor:
 def _publishes_ports(view: View, service_ids: Iterable[str]) -> bool:
     services = (view.get(Service, id) for id in service_ids)
     return any(service.endpoint.ports for service in services if service is not None)
+
+
+def _watched_pages(view: View, service_ids: Iterable[str], own_id: str) -> list[RouteStatus]:
+    services = [service for id in service_ids if (service := view.get(Service, id))]
+    ports = [page for each in services for page in port_pages.watched(view, each, own_id)]
+    return status.sample_services(view, services) + ports
 
 
 def _is_failure(route: RouteStatus) -> bool:

@@ -51,7 +51,8 @@ class View:
     def derive(self, function: Callable[..., T], *arguments: Hashable) -> T:
         """Return `function(self, *arguments)`, called only once for each version of the store.
 
-        The result may depend on nothing else, such as the time or the caller. Nobody may change it.
+        Readers share the result: it must not depend on the time, and nobody may change it. The view
+        of a restricted caller keeps its own results.
         """
         key = function, arguments
         if key not in self._derived:

@@ -27,8 +27,7 @@ from manager.diagnosis import service_problems
 from manager.dispatcher.assignments import endpoint_tracker
 from manager.dry_run.planner import Planner
 from manager.orchestrator import dependencies, volume_home_reconciler
-from manager.routes import listing
-from manager.routes.monitor import RouteMonitor
+from manager.routes import listing, monitor
 from manager.scheduler import scheduler
 from manager.specs import extensions, local_volumes
 from manager.verdicts import progress
@@ -336,7 +335,7 @@ async def test_a_diagnosis_lists_volumes_and_working_routes_once():
         await deploy_stores(cluster, 1, 1, deploy={"labels": {"shoal.route": "a.test:80"}})
         with (
             counting(local_volumes, "volume_record_names") as volumes,
-            counting(RouteMonitor, "_watched_pages") as pages,
+            counting(monitor, "_watched_pages") as pages,
         ):
             await cluster.shoal("why")
         assert (volumes.call_count, pages.call_count) == (1, 1)
