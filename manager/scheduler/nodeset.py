@@ -79,7 +79,8 @@ class NodeSet:
 
     def __init__(self) -> None:
         self._infos: dict[str, NodeInfo] = {}
-        self._compared: tuple[object, bool] = None, False  # the last answer of `has_nodes_of`
+        # The revision of nodes that `has_nodes_of` has last compared, and its answer
+        self._compared: tuple[object, bool] | None = None
         self._entries: dict[str, _Entry] = {}
         # Ready nodes, sorted by the number of tasks that should run, and then by load.
         self._ready = RankedSet[NodeInfo]()
@@ -172,7 +173,7 @@ class NodeSet:
         if info.node is None or _labels(info.node) != _labels(node):
             self._census.update_node(info.node, node, info.active_of)
         info.node = node
-        self._compared = None, False
+        self._compared = None
         if node.status.state is _UNKNOWN and node.spec.availability is _ACTIVE:
             self._unknown.setdefault(node.id, node.updated_at)
         else:
@@ -234,7 +235,7 @@ class NodeSet:
         if info is not None:
             self._census.update_node(info.node, None, info.active_of)
             info.node = None
-            self._compared = None, False
+            self._compared = None
             self.sizes.forget(node_id)
             self._unknown.pop(node_id, None)
             self._untried.discard(node_id)
@@ -252,7 +253,7 @@ class NodeSet:
     def has_nodes_of(self, view: View) -> bool:
         """Whether the records have exactly the nodes of `view`, each in its version there."""
         revision = view.revision(Node)
-        if self._compared[0] is not revision:
+        if self._compared is None or self._compared[0] is not revision:
             known = self.all()
             is_same = all(view.get(Node, info.id) is info.node for info in known)
             self._compared = revision, is_same and len(known) == view.count(Node)

@@ -17,6 +17,7 @@ from common.compose.stack_spec import convert_stack
 from common.model.deployment import Deployment
 from common.model.service import Service, ServiceSpec
 from common.volumes import service_kind
+from manager import role_manager
 from manager.acme import dns_lookup, https_checks
 from manager.api import services as service_api
 from manager.api import stack_stop
@@ -228,6 +229,17 @@ async def test_alerts_check_services_and_volumes_again_only_after_a_change(monke
             await cluster.shoal("node update --label-add disk=ssd m1")
             await asyncio.sleep(60)
             assert (services.call_count, volumes.call_count) == (1, 1)
+
+
+async def test_roles_are_planned_once_in_an_idle_minute_and_at_once_after_a_change():
+    async with simulated_cluster(workers=1) as cluster:
+        await asyncio.sleep(10)
+        with counting(role_manager, "plan_role_changes") as plans:
+            await asyncio.sleep(60)
+            assert plans.call_count == 1
+            await cluster.shoal("node update --label-add disk=ssd w1")
+            await asyncio.sleep(0.1)
+            assert plans.call_count == 2
 
 
 async def test_the_visits_of_a_diagnosis_read_the_name_servers_once():

@@ -5,6 +5,7 @@ The scheduler skips events that do not change these records, and events of its o
 
 import random
 from collections import Counter
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -157,6 +158,21 @@ async def test_a_task_is_left_to_the_scheduler_while_another_node_has_unread_cha
     assert not await is_placed(2)
     await loops.settle()
     assert await is_placed(2)
+
+
+async def test_the_nodes_are_compared_again_only_after_a_change() -> None:
+    store, nodes = memory_store(), NodeSet()
+    await store.update(lambda tx: tx.put(build.node("n1")))
+    [node] = store.view().find(Node)
+    with patch.object(nodes, "all", wraps=nodes.all) as comparisons:
+        assert not nodes.has_nodes_of(store.view())
+        nodes.put_node(node)
+        assert nodes.has_nodes_of(store.view())
+        await store.update(lambda tx: tx.put(build.service("web")))
+        assert nodes.has_nodes_of(store.view())
+        assert comparisons.call_count == 2
+    nodes.remove_node(node.id)
+    assert not nodes.has_nodes_of(store.view())
 
 
 async def test_a_new_scheduler_assigns_no_tasks_before_all_data_is_read() -> None:
