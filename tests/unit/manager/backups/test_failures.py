@@ -239,10 +239,14 @@ async def test_a_volumes_own_label_counts_unless_a_mount_says_otherwise(
     monkeypatch.setattr(disks, "report", labelled)
     on = VolumeOptions(labels={"shoal.backup": "on"})
     mounts = Mount(source="cache", target="/c"), Mount(source="on", target="/o", volume_options=on)
-    await disks.world.create("app", container_spec=ContainerSpec(image="app", mounts=mounts))
+    app = await disks.world.create("app", container_spec=ContainerSpec(image="app", mounts=mounts))
     await disks.rest()
     view = nodes.store.view()
     assert [one.name for one in coverage.covered_volumes(view)] == ["data", "on"]
     assert [(one.name, one.is_wanted) for one in coverage.find_uncovered_data(view)] == [
         ("cache", True)
     ]
+    await disks.remove(app)
+    await disks.rest()
+    reasons = {one.name: one.reason for one in coverage.find_uncovered_data(nodes.store.view())}
+    assert reasons["cache"] == "it has the label shoal.backup=off"
