@@ -198,7 +198,7 @@ class Chaos:
             images.web_name(1), "100000",
         )  # fmt: skip
         total = self.replicas + 2 + count  # with the client and the UDP server
-        wait_until(lambda: len(self._live_containers()) == total, "the job runs", SETTLE_S)
+        wait_until(lambda: self._runs_only_wanted(total), "the job runs", SETTLE_S)
         before = self._live_containers()
         for name in self._rng.sample(sorted(faults.HICCUPS), len(faults.HICCUPS)):
             candidates = [self.cluster.leader(), self.story.client_container()[0], self._any()]
@@ -221,6 +221,16 @@ class Chaos:
         for manager in self._managers(self.cluster.machines):
             wait_until(partial(self.story.write, manager), f"{manager.name} takes a write", AGREE_S)
         self._note(f"all managers take writes after {time.monotonic() - began:.1f} s")
+
+    def _runs_only_wanted(self, count: int) -> bool:
+        """A count alone could take a replica that `_spread` is stopping for a starting task."""
+        wanted = {
+            task["Status"]["ContainerStatus"]["ContainerID"]
+            for task in self.story.manager.api.get("/tasks")
+            if task["Status"]["State"] == "running"
+            if task["DesiredState"] in ("running", "complete")
+        }
+        return len(wanted) == count and wanted == self._live_containers()
 
     def _live_containers(self) -> set[str]:
         machines = self.cluster.machines
