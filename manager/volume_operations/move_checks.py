@@ -13,7 +13,7 @@ from common.model.service import Service
 from common.model.volume import ClusterVolume, is_bind_record_name
 from common.protocol.local_volumes import LocalVolume
 from common.reason_codes import DEPENDENCIES, NO_SUITABLE_NODE, Reason
-from manager.dry_run.planner import Planner
+from manager.dry_run.planner import Planner, SlotChange
 from manager.queries import sidecars
 from manager.queries.nodes import hostname_or_id, unique_name_or_id, unmet_constraints
 from manager.specs.local_volumes import (
@@ -83,11 +83,14 @@ async def check_placements(
     for users, each, node in changes:
         for service in users if node.id in ids else ():
             arriving.setdefault(service.spec.name, []).append((each, node))
+    services = {service.spec.name: service for users, _, _ in changes for service in users}
     has_services = any(users for users, _, _ in checked)
     skipped = (Unavailable,) if len(checked) == 1 else ()
     with contextlib.suppress(*skipped):
-        for step in (await planner.plan(write)).steps if has_services else ():
-            if step.service not in arriving:
+        steps = (await planner.plan(write)).steps if has_services else ()
+        placed = [step for step in steps if step.to_node]
+        for step in steps:
+            if step.service not in arriving or _is_surplus(services[step.service], step, placed):
                 continue
             change, new = arriving[step.service][-1]
             if step.reason_code in NO_SUITABLE_NODE:
@@ -111,6 +114,16 @@ async def check_placements(
                     f"service {step.service} cannot run on {hostname_or_id(new)}: the node lacks "
                     "something that its tasks need, such as resources or a port"
                 )
+
+
+def _is_surplus(service: Service, step: SlotChange, placed: Iterable[SlotChange]) -> bool:
+    """Whether a replica waits at any home, where those with its volumes fill the limit per node."""
+    placement = service.spec.task_template.placement
+    if step.from_node or step.to_node or not (placement and placement.max_replicas):
+        return False
+    slots = (one.slot for one in placed if one.service == step.service)
+    volumes = task_volumes(service, step.slot)
+    return sum(task_volumes(service, slot) == volumes for slot in slots) >= placement.max_replicas
 
 
 def check_partners(view: View, services: Sequence[Service], new: Node) -> None:

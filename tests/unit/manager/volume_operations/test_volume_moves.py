@@ -622,3 +622,11 @@ async def test_a_server_runs_until_its_sidecar_has_stopped(moving: Moving) -> No
     assert [task.service_id for task in running(moving.world.tasks())] == [db.id]
     assert [one async for one in steps][-1].is_done
     assert moving.volumes.ran[:3] == [[], [], []]
+
+
+async def test_a_replica_beyond_the_limit_per_node_does_not_hold_back_a_move(disks: Disks) -> None:
+    db = await disks.create(replicas=2, max_replicas=1, labels={"shoal.volumes": "home"})
+    to = other(*filter(None, disks.where(db)))
+    await disks.move("data", to)
+    await disks.rest()
+    assert list(filter(None, disks.where(db))) == [to]
