@@ -11,6 +11,7 @@ from common.model.secret import Secret
 from common.model.service import Service
 from common.protocol import route_options
 from common.protocol.route_settings import RouteSettings
+from manager.control.chunked_iteration import by_age
 from manager.specs import extensions
 from manager.store.view import View
 
@@ -64,7 +65,7 @@ def exposed_services(view: View) -> Sequence[Service]:
 
 
 def _exposed_services(view: View) -> list[Service]:
-    return list(filter(is_exposed, view.find(Service)))
+    return sorted(filter(is_exposed, view.all(Service)), key=by_age)
 
 
 def service_routes(service: Service) -> list[ServiceRoute]:

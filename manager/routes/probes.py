@@ -86,7 +86,7 @@ class SharedProbes(Generic[R]):
 
     @property
     def has_failures(self) -> bool:
-        """Whether `has_failed` holds for any target."""
+        """Whether the last probe of any target has failed."""
         return bool(self._first_failures)
 
     def has_failed(self, name: str) -> bool:

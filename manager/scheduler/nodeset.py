@@ -79,7 +79,7 @@ class NodeSet:
 
     def __init__(self) -> None:
         self._infos: dict[str, NodeInfo] = {}
-        # The revision of nodes that `has_nodes_of` has last compared, and its answer
+        # The table of nodes that `has_nodes_of` has last compared, and its answer
         self._compared: tuple[object, bool] | None = None
         self._entries: dict[str, _Entry] = {}
         # Ready nodes, sorted by the number of tasks that should run, and then by load.
@@ -252,11 +252,11 @@ class NodeSet:
 
     def has_nodes_of(self, view: View) -> bool:
         """Whether the records have exactly the nodes of `view`, each in its version there."""
-        revision = view.revision(Node)
-        if self._compared is None or self._compared[0] is not revision:
+        table = view.table_identity(Node)
+        if self._compared is None or self._compared[0] is not table:
             known = self.all()
             is_same = all(view.get(Node, info.id) is info.node for info in known)
-            self._compared = revision, is_same and len(known) == view.count(Node)
+            self._compared = table, is_same and len(known) == view.count(Node)
         return self._compared[1]
 
     @property

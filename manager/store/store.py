@@ -71,7 +71,7 @@ class Store:
         self._guard = guard
         self._tables = Tables()
         self._version = 0
-        self._derived: Derived = {}  # shared by all views of this version
+        self._derived: Derived = {}  # cache of `View.derive`, emptied at each commit
         self._ring = CommitBuffer(commits_max, events_max, bytes_max)
         self._pipeline: WritePipeline | None = None
         self._proposals: set[asyncio.Task[None]] = set()

@@ -64,8 +64,8 @@ class View:
         """Return a copy of the state. Changes of the copy do not affect the original."""
         return self._tables.fork()
 
-    def revision(self, kind: type[Object]) -> object:
-        """Return an object that is replaced when a transaction first changes one of `kind`."""
+    def table_identity(self, kind: type[Object]) -> object:
+        """Return the table of `kind`, to compare by identity; a change replaces it."""
         return self._tables.table(kind)
 
     def get(self, kind: type[O], id: str) -> O | None:
