@@ -116,7 +116,7 @@ class RouteMonitor:
 
     def port_pages(self, view: View, services: Iterable[Service]) -> list[RouteStatus]:
         """Return the published ports that have spoken HTTP. They are tried like routes."""
-        return [page for each in services for page in port_pages.watched(view, each, self._own_id)]
+        return _port_pages(view, services, self._own_id)
 
     def watched_pages(self, view: View, services: Sequence[Service]) -> Sequence[RouteStatus]:
         """Return the routes and published ports of `services` whose responses are judged."""
@@ -432,8 +432,11 @@ def _publishes_ports(view: View, service_ids: Iterable[str]) -> bool:
 
 def _watched_pages(view: View, service_ids: Iterable[str], own_id: str) -> list[RouteStatus]:
     services = [service for id in service_ids if (service := view.get(Service, id))]
-    ports = [page for each in services for page in port_pages.watched(view, each, own_id)]
-    return status.sample_services(view, services) + ports
+    return status.sample_services(view, services) + _port_pages(view, services, own_id)
+
+
+def _port_pages(view: View, services: Iterable[Service], own_id: str) -> list[RouteStatus]:
+    return [page for each in services for page in port_pages.watched(view, each, own_id)]
 
 
 def _is_failure(route: RouteStatus) -> bool:
