@@ -21,6 +21,7 @@ _CALM_S = 2.0
 _WORK_S = 0.15  # of CPU time
 # The annotations of libraries may name types that are not imported.
 _OWN_PACKAGES = ("common.", "manager.", "node.", "worker.")
+_RESULTS: dict[object, dict[str, object]] = {}  # shared by the functions with the same result type
 
 # Number of new objects that starts Python's cyclic garbage collector. The default is 700, or 2000
 # since Python 3.13.
@@ -88,7 +89,7 @@ async def trim_heap() -> None:
 
 
 def trim_modules() -> None:
-    """Free the docstrings of the loaded modules and their functions, and most annotations.
+    """Free the docstrings of the loaded modules, classes and functions, and most annotations.
 
     `python -OO` would also remove assertions, and needs compiled files of its own.
     """
@@ -96,20 +97,34 @@ def trim_modules() -> None:
         if type(module) is ModuleType:
             module.__doc__ = None
             for value in list(vars(module).values()):
-                _trim(value)
+                if issubclass(type(value), type):  # `isinstance` would ask proxies for their class
+                    _trim_class(value)
+                elif type(value) is FunctionType:
+                    _trim_function(value)
 
 
-def _trim(value: object) -> None:
-    if type(value) is FunctionType:
-        code = value.__code__
-        if value.__doc__ and code.co_consts and code.co_consts[0] is value.__doc__:
-            value.__code__ = code.replace(co_consts=(None, *code.co_consts[1:]))
-            value.__doc__ = None
-        _drop_annotations(value)
-    elif issubclass(type(value), type):  # `isinstance` would ask proxies for their class
-        for member in vars(value).values():
-            if type(member) is FunctionType:
-                _trim(member)
+def _trim_class(kind: type) -> None:
+    if vars(kind).get("__doc__") and str(kind.__module__).startswith(_OWN_PACKAGES):
+        kind.__doc__ = None
+    for member in vars(kind).values():
+        if type(member) is property:
+            member.__doc__ = None
+            function = member.fget
+        elif type(member) in (staticmethod, classmethod):
+            member.__doc__ = None
+            function = member.__func__
+        else:
+            function = member
+        if type(function) is FunctionType:
+            _trim_function(function)
+
+
+def _trim_function(function: FunctionType) -> None:
+    code = function.__code__
+    if function.__doc__ and code.co_consts and code.co_consts[0] is function.__doc__:
+        function.__code__ = code.replace(co_consts=(None, *code.co_consts[1:]))
+        function.__doc__ = None
+    _drop_annotations(function)
 
 
 def _drop_annotations(function: FunctionType) -> None:
@@ -119,4 +134,5 @@ def _drop_annotations(function: FunctionType) -> None:
             function.__annotate__ = None
         elif str(function.__module__).startswith(_OWN_PACKAGES):
             # `run_in_process` decodes the result with this type.
-            function.__annotations__ = {"return": function.__annotations__["return"]}
+            result = function.__annotations__["return"]
+            function.__annotations__ = _RESULTS.setdefault(result, {"return": result})

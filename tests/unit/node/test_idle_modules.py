@@ -49,6 +49,41 @@ def test_each_module_of_the_daemon_can_be_trimmed() -> None:
     subprocess.run([sys.executable, "-"], input=code, text=True, check=True)
 
 
+def test_trimming_reaches_all_kinds_of_members_and_keeps_them_working() -> None:
+    code = """
+import typing
+from common.host.memory_tuning import trim_modules
+__name__ = "common.example"
+
+class Example:
+    "Text"
+    @property
+    def one(self) -> int:
+        "Text"
+        return 1
+    @staticmethod
+    def two() -> int:
+        "Text"
+        return 2
+    @classmethod
+    def three(cls) -> int:
+        "Text"
+        return 3
+
+def names(count: int) -> list[str]: ...
+def sizes(count: int) -> list[int]: ...
+
+trim_modules()
+one, two, three = (vars(Example)[name] for name in ("one", "two", "three"))
+functions = [one.fget, two.__func__, three.__func__]
+assert not any(each.__doc__ for each in (Example, one, two, three, *functions))
+assert not any(getattr(each, "__annotate__", None) for each in functions)
+assert (Example().one, Example.two(), Example.three()) == (1, 2, 3)
+assert [typing.get_type_hints(each)["return"] for each in (names, sizes)] == [list[str], list[int]]
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
 def test_a_manager_loads_no_parsers_of_compose_files_and_no_certificates() -> None:
     code = """
 import json, os, sys, node.main
