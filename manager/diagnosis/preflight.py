@@ -172,8 +172,7 @@ class _Nodes:
                 user = visibility.describe_if_visible(self._port_users[nodes[0].id, port])
                 yield f"port {port[1]} is in use on each node, as by {user}; publish another port"
                 break
-        placement = spec.task_template.placement
-        most = len(nodes) * (1 if ports else placement.max_replicas if placement else 0)
+        most = len(nodes) * defaults.replicas_per_node(spec)
         if spec.mode.name == "replicated" and 0 < most < defaults.replicas(spec):
             why = f"port {ports[0][1]} of a node" if ports else "max_replicas_per_node"
             yield f"not all replicas fit, because of {why}; remove that, or write replicas: {most}"

@@ -181,6 +181,14 @@ def host_ports(spec: ServiceSpec) -> tuple[PortConfig, ...]:
     return tuple(port for port in ports if port.publish_mode == "host")
 
 
+def replicas_per_node(spec: ServiceSpec) -> int:
+    """Return how many replicas one node can run at most; 0: no limit."""
+    if any(port.published_port for port in host_ports(spec)):
+        return 1
+    placement = spec.task_template.placement
+    return placement.max_replicas if placement else 0
+
+
 def with_defaults(service: Service) -> Service:
     """Return `service` with its default values filled in, as `inspect` shows it."""
     spec = spec_with_order(service)

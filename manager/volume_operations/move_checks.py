@@ -16,6 +16,7 @@ from common.reason_codes import DEPENDENCIES, NO_SUITABLE_NODE, Reason
 from manager.dry_run.planner import Planner, SlotChange
 from manager.queries import sidecars
 from manager.queries.nodes import hostname_or_id, unique_name_or_id, unmet_constraints
+from manager.specs import defaults
 from manager.specs.local_volumes import (
     HOME,
     NamedVolume,
@@ -90,9 +91,11 @@ async def check_placements(
         steps = (await planner.plan(write)).steps if has_services else ()
         placed = [step for step in steps if step.to_node]
         for step in steps:
-            if step.service not in arriving or _is_surplus(services[step.service], step, placed):
+            if step.service not in arriving:
                 continue
             change, new = arriving[step.service][-1]
+            if _is_surplus(services[step.service], step, change, placed):
+                continue
             if step.reason_code in NO_SUITABLE_NODE:
                 # matches text: only to shorten it, as the volumes are not there yet
                 reason = (
@@ -116,14 +119,20 @@ async def check_placements(
                 )
 
 
-def _is_surplus(service: Service, step: SlotChange, placed: Iterable[SlotChange]) -> bool:
-    """Whether a replica waits at any home, where those with its volumes fill the limit per node."""
-    placement = service.spec.task_template.placement
-    if step.from_node or step.to_node or not (placement and placement.max_replicas):
+def _is_surplus(
+    service: Service, step: SlotChange, change: Change, placed: Iterable[SlotChange]
+) -> bool:
+    """Whether a replica waits at any home, as others with its volumes fill the limit per node."""
+    limit = defaults.replicas_per_node(service.spec)
+    if step.from_node or step.to_node or not limit:
         return False
+
+    def changed_volumes(slot: int) -> set[str]:
+        return {volume.name for volume in task_volumes(service, slot)} & {*change.volume_names}
+
+    own = changed_volumes(step.slot)
     slots = (one.slot for one in placed if one.service == step.service)
-    volumes = task_volumes(service, step.slot)
-    return sum(task_volumes(service, slot) == volumes for slot in slots) >= placement.max_replicas
+    return sum(bool(own & changed_volumes(slot)) for slot in slots) >= limit
 
 
 def check_partners(view: View, services: Sequence[Service], new: Node) -> None:

@@ -15,7 +15,7 @@ from common.model.extension_labels import DEPENDS_ON
 from common.model.mounts import Mount
 from common.model.node import Availability, EngineDescription, Node
 from common.model.service import ReplicatedJob, Service, ServiceMode, UpdateStatus
-from common.model.task import ContainerSpec, NetworkAttachment, TaskState
+from common.model.task import ContainerSpec, NetworkAttachment, PortConfig, TaskState
 from common.protocol.local_volumes import (
     DISCARD,
     FETCH,
@@ -624,9 +624,29 @@ async def test_a_server_runs_until_its_sidecar_has_stopped(moving: Moving) -> No
     assert moving.volumes.ran[:3] == [[], [], []]
 
 
-async def test_a_replica_beyond_the_limit_per_node_does_not_hold_back_a_move(disks: Disks) -> None:
-    db = await disks.create(replicas=2, max_replicas=1, labels={"shoal.volumes": "home"})
-    to = other(*filter(None, disks.where(db)))
-    await disks.move("data", to)
+@pytest.mark.parametrize("volumes", [["data"], ["data", "own-{{.Task.Slot}}"]])
+@pytest.mark.parametrize(
+    "limit",
+    [
+        {"max_replicas": 1},
+        {"ports": [PortConfig(target_port=80, published_port=80, publish_mode="host")]},
+    ],
+    ids=["max_replicas", "host port"],
+)
+async def test_a_replica_beyond_the_limit_per_node_does_not_hold_back_a_move(
+    disks: Disks, volumes, limit
+) -> None:
+    db = await disks.create("db", *volumes, replicas=2, labels={"shoal.volumes": "home"}, **limit)
+    (old,) = filter(None, disks.where(db))
+    await disks.move("data", other(old))
     await disks.rest()
-    assert list(filter(None, disks.where(db))) == [to]
+    assert list(filter(None, disks.where(db))) == [other(old)]
+
+
+@pytest.mark.parametrize("limit", [0, 2])
+async def test_a_waiting_replica_within_the_limit_per_node_needs_room(disks: Disks, limit) -> None:
+    labels = {"shoal.volumes": "home"}
+    db = await disks.create(replicas=2, max_replicas=limit, cpus=3, labels=labels)
+    (old,) = filter(None, disks.where(db))
+    with pytest.raises(Conflict, match=r"cannot run on .*insufficient resources"):
+        await disks.move("data", other(old))
