@@ -86,6 +86,13 @@ def routed(name: str, labels: Mapping[str, str]) -> Service:
     return replace(build.service(name, networks=(NETWORK_ID,), labels=full), id=name)
 
 
+def on_loopback(text: str, directory: Path, ports: tuple[int, int]) -> str:
+    """Return a file or command for a HAProxy that runs outside of a container."""
+    for name, port, own in zip(("HTTP", "HTTPS"), (80, 443), ports, strict=True):
+        text = text.replace(f"setenv {name} :{port}", f"setenv {name} 127.0.0.1:{own}")
+    return text.replace(haproxy_state.DIRECTORY, str(directory))
+
+
 def _listens(path: Path) -> bool:
     with socket.socket(socket.AF_UNIX) as client:
         return client.connect_ex(str(path)) == 0
@@ -101,6 +108,7 @@ class LocalProxy:
         self.loads = 0  # how often HAProxy has read its files
         self.state: haproxy_state.HAProxyState | None = None
         self._loaded: tuple[RouteEntry, ...] = ()
+        self._disabled: frozenset[str] = frozenset()
         self._control = HAProxyControl(directory)
         self._services: dict[str, Service] = {}
         self.serving: dict[str, list[Task]] = {}
@@ -134,22 +142,19 @@ class LocalProxy:
         self._checked.update(self._table.certificates)
         wanted, old = self._table.desired_routes(self._checked.pems), self.state
         if old and not anew and (new := haproxy_state.next_state(old, wanted, self._loaded)):
-            for command in haproxy_state.commands_for_update(old, new, wanted, ()):
+            for command in haproxy_state.commands_for_update(old, new, wanted, self._disabled):
                 asyncio.run(
                     self._control.run_command(command._replace(text=self._local(command.text)))
                 )
-            for server in haproxy_state.added_servers(new, old):
-                asyncio.run(self._control.request(f"del server {server}"))
             self.state = new
+            self._disabled = haproxy_state.disabled_servers(old, new, self._disabled)
         else:
-            self.state = haproxy_state.initial_state(wanted)
+            self.state, self._disabled = haproxy_state.initial_state(wanted), frozenset()
             self._start(haproxy_config.render_files(self.state, wanted, "token", ipv6=False))
         self._loaded = wanted.routes
 
     def _local(self, text: str) -> str:
-        for name, port, own in zip(("HTTP", "HTTPS"), (80, 443), self.ports, strict=True):
-            text = text.replace(f"setenv {name} :{port}", f"setenv {name} 127.0.0.1:{own}")
-        return text.replace(haproxy_state.DIRECTORY, str(self._control.directory))
+        return on_loopback(text, self._control.directory, self.ports)
 
     def _start(self, files: Mapping[str, bytes]) -> None:
         self.stop()

@@ -11,7 +11,7 @@ request meets the servers of one state with the password of another.
 """
 
 import hashlib
-from collections.abc import Iterable, Iterator, Mapping, Set
+from collections.abc import Container, Iterable, Iterator, Mapping, Set
 from typing import NamedTuple
 
 import msgspec
@@ -410,12 +410,20 @@ def added_servers(old: HAProxyState, new: HAProxyState) -> list[str]:
     return added
 
 
+def disabled_servers(
+    old: HAProxyState, new: HAProxyState, disabled: frozenset[str]
+) -> frozenset[str]:
+    """Return what becomes of `disabled` when `old` changes into `new`."""
+    return disabled.difference(added_servers(old, new)).union(added_servers(new, old))
+
+
 def commands_for_update(
-    old: HAProxyState, new: HAProxyState, wanted: DesiredRoutes, draining: Iterable[str]
+    old: HAProxyState, new: HAProxyState, wanted: DesiredRoutes, disabled: Container[str]
 ) -> Iterator[HAProxyCommand]:
     """Yield the commands that change `old` into `new`, in an order that loses no request.
 
-    `draining` are the servers that get no requests, but could not be deleted yet.
+    `disabled` are the servers that have left `old` since the last reload. None is ever deleted:
+    a request that waits for a retry still points to its server, and can then crash HAProxy.
     """
     # A backend has its options from before its first request until after its last.
     lasting = (address_ranges.MAP, TASKS, *OPTION_MAPS, *maintenance_maps.NAMES)
@@ -427,7 +435,7 @@ def commands_for_update(
     for name, entries in both.items():
         yield from _change_map(map_file_path(name), old.maps[name], entries)
     for server in added_servers(old, new):
-        if server not in draining:
+        if server not in disabled:
             backend, _, name = server.partition("/")
             yield HAProxyCommand(f"add server {server} {server_arguments(name)}", "registered")
             if backend_kind(backend) in STICKY:  # a new server has no cookie without this

@@ -42,6 +42,7 @@ log = logging.getLogger(__name__)
 SETTLE_S = 5.0  # longest delay of an assignment's confirmation
 LOAD_S = 60.0  # longest time in which a new worker has to read its files
 CHECK_S = 30.0  # time between two checks whether the program was updated
+DRAINED_MAX = 1000  # each of these servers takes 4 KB, which only a reload frees
 _POLL_S = 0.02
 _RELOADS = re.compile(r"(?m)^\d+ +master +(\d+)")  # in the answer to `show proc`
 
@@ -53,7 +54,8 @@ class _Worker(msgspec.Struct, frozen=True, kw_only=True):
     installed: tuple[int, ...]  # see `haproxy_container.haproxy_fingerprint`
     rules: str  # see `haproxy_config.config_template_digest`
     state: HAProxyState
-    draining: frozenset[str] = frozenset()  # removed servers that may have connections
+    draining: frozenset[str] = frozenset()  # disabled servers that may have sessions
+    drained: frozenset[str] = frozenset()  # all other disabled servers
 
 
 class NodeProxy:
@@ -210,7 +212,7 @@ class NodeProxy:
         if worker and worker.token == token and self._installed in ((), worker.installed):
             try:
                 state = haproxy_state.next_state(worker.state, wanted, self._loaded)
-                if state is not None:
+                if state is not None and len(worker.drained) <= DRAINED_MAX:
                     await self._change(worker, state, wanted)
                     self._loaded = wanted.routes
                     return
@@ -226,19 +228,24 @@ class NodeProxy:
             self._checks.track_servers(state, ())
             return
         await self._set_worker(None)  # after a crash or an error, HAProxy's state is unknown
-        for command in haproxy_state.commands_for_update(
-            worker.state, state, wanted, worker.draining
-        ):
+        disabled = worker.draining | worker.drained
+        for command in haproxy_state.commands_for_update(worker.state, state, wanted, disabled):
             await self.control.run_command(command)
-        draining = _draining(worker, state)
-        avoided = {f"{backend}/{at}" for backend, some in state.avoided.items() for at in some}
-        for server in sorted(draining - avoided):
-            if "deleted" in await self.control.request(f"del server {server}"):
-                draining -= {server}
+        disabled = haproxy_state.disabled_servers(worker.state, state, disabled)
+        draining = await self._with_sessions(disabled - worker.drained)
         # Most commands have an empty answer, which a worker that has just ended gives, too.
         if (await self.control.info()).get("description") != worker.token:
             raise Unavailable("HAProxy has changed its worker")
-        await self._set_worker(replace(worker, state=state, draining=draining))
+        drained = disabled - draining
+        await self._set_worker(replace(worker, state=state, draining=draining, drained=drained))
+
+    async def _with_sessions(self, servers: frozenset[str]) -> frozenset[str]:
+        """Return those of `servers` that have sessions. Raises Unavailable."""
+        busy: set[str] = set()
+        for backend in sorted({server.partition("/")[0] for server in servers}):
+            text = await self.control.request(statistics.servers_command(backend))
+            busy |= statistics.parse_busy_servers(text)
+        return servers & busy
 
     async def _reload(self) -> None:
         """Ask for a reload until the master has counted it. Raises Unavailable.
@@ -343,9 +350,3 @@ class NodeProxy:
         except (OSError, msgspec.DecodeError):  # a reload replaces what is unknown
             return None
         return worker if worker.rules == haproxy_config.config_template_digest() else None
-
-
-def _draining(worker: _Worker, state: HAProxyState) -> frozenset[str]:
-    """Return the disabled servers that `worker` has after its change to `state`."""
-    back = haproxy_state.added_servers(worker.state, state)
-    return worker.draining.difference(back).union(haproxy_state.added_servers(state, worker.state))

@@ -38,7 +38,7 @@ class ReachabilityChecker:
         self._has_proxy = asyncio.Event()
 
     def track_servers(self, state: HAProxyState, draining: Iterable[str]) -> None:
-        """Check the tasks of a worker from now on. `draining` are its disabled servers."""
+        """Check the tasks of a worker from now on. `draining` servers may have sessions."""
         used = set(map(server_address, set().union(*state.servers.values())))
         self._known = used.union(map(server_address, chain(draining, *state.avoided.values())))
         since = self._unused_since | dict.fromkeys(self._used - used, _now())

@@ -1,4 +1,4 @@
-"""Reads the counters of routes from HAProxy's statistics. Does no I/O."""
+"""Reads the counters of routes and servers from HAProxy's statistics. Does no I/O."""
 
 from typing import NamedTuple
 
@@ -49,3 +49,14 @@ def parse_route_counters(text: str, state: HAProxyState) -> list[RouteCounters]:
         for name, backend in state.backends.items()
         if backend in rows
     ]
+
+
+def servers_command(backend: str) -> str:
+    return f"show stat {backend} 4 -1"
+
+
+def parse_busy_servers(text: str) -> set[str]:
+    """Return BACKEND/SERVER of the servers with sessions, from the answer to `servers_command`."""
+    # All versions begin with the same columns: pxname, svname, qcur, qmax and scur.
+    rows = (line.split(",", 5) for line in text.splitlines()[1:])
+    return {f"{row[0]}/{row[1]}" for row in rows if len(row) > 4 and row[4] != "0"}

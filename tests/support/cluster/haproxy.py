@@ -29,6 +29,7 @@ class HAProxy:
                     servers = self._servers[backend] = []
                 case ["server", name, *_]:
                     servers.append(name)
+        self._added = {f"{at}/{name}" for at, names in self._servers.items() for name in names}
         self.maps = {
             path.stem: dict(line.partition(" ")[::2] for line in path.read_text().splitlines())
             for path in self._files.glob("*.map")
@@ -52,6 +53,8 @@ class HAProxy:
 
     def run_command(self, text: str) -> str:
         match text.replace(" <<\n", " ").split():
+            case ["show", "stat", _, "4", _]:  # Requests take no time, so no server is busy.
+                pass
             case ["show", subject, *_]:
                 return self._show(subject)
             case ["reload"]:
@@ -73,7 +76,12 @@ class HAProxy:
 
     def _change_server(self, verb: str, server: str) -> str:
         backend, _, name = server.partition("/")
-        if verb == "enable":
+        assert (server in self._added) == (verb != "add"), f"HAProxy cannot {verb} {server}"
+        if verb == "add":
+            self._added.add(server)
+        elif verb == "del":  # as releases up to 0.8.0 do
+            self._added.remove(server)
+        elif verb == "enable":
             self._servers[backend].append(name)
         elif verb == "disable":
             self._servers[backend].remove(name)
