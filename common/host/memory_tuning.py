@@ -97,7 +97,8 @@ def trim_modules() -> None:
         if type(module) is ModuleType:
             module.__doc__ = None
             for value in list(vars(module).values()):
-                if issubclass(type(value), type):  # `isinstance` would ask proxies for their class
+                # `isinstance` would read `__class__` of lazy proxy objects.
+                if issubclass(type(value), type):
                     _trim_class(value)
                 elif type(value) is FunctionType:
                     _trim_function(value)

@@ -122,7 +122,7 @@ async def check_placements(
 def _is_surplus(
     service: Service, step: SlotChange, change: Change, placed: Iterable[SlotChange]
 ) -> bool:
-    """Whether a replica waits at any home, as others with its volumes fill the limit per node."""
+    """Whether a pending replica exceeds the maximum per node, wherever its volumes are."""
     limit = defaults.replicas_per_node(service.spec)
     if step.from_node or step.to_node or not limit:
         return False
