@@ -42,7 +42,9 @@ log = logging.getLogger(__name__)
 SETTLE_S = 5.0  # longest delay of an assignment's confirmation
 LOAD_S = 60.0  # longest time in which a new worker has to read its files
 CHECK_S = 30.0  # time between two checks whether the program was updated
-DRAINED_MAX = 1000  # each of these servers takes 4 KB, which only a reload frees
+# Until a reload, each disabled server takes 4 KB, and a sticky route searches through its own.
+# A lower limit would leave more old workers, each of which stays for its last WebSocket.
+DRAINED_MAX = 1000
 _POLL_S = 0.02
 _RELOADS = re.compile(r"(?m)^\d+ +master +(\d+)")  # in the answer to `show proc`
 

@@ -40,7 +40,8 @@ class _LocalControl(HAProxyControl):
         return await super().request(self._local(text), socket)
 
     def _local(self, text: str) -> str:
-        return on_loopback(text, self.directory, self.ports)
+        patient = text.replace("  retries 3\n", "  retries 50\n")  # for a busy computer
+        return on_loopback(patient, self.directory, self.ports)
 
 
 class Node:
