@@ -32,14 +32,23 @@ HOST = "shop.test"
 _PORT = 8081  # the shop's usual port is that of the scenario's service
 _PAUSE_S = 0.1  # time between two requests of a visitor
 # The program `shoal`. Its deadlines for joins are those for real machines, and no flag sets them.
+# A daemon waits 10 s for its certificate, and the lab cannot extend that. An emulated manager takes
+# longer to sign two at once, so emulated machines join one by one.
 _PATIENT_SHOAL = """
 import sys
+import threading
 from cli.machines import cluster_join
 from cli.main import main
+
+def join_alone(*arguments, join=cluster_join.init_or_join, lock=threading.Lock()):
+    with lock:
+        return join(*arguments)
 
 sys.argv[0] = "shoal"
 cluster_join.WAIT_S *= {patience}
 cluster_join.PROBE_S *= {patience}
+if {patience} > 1:
+    cluster_join.init_or_join = join_alone
 main()
 """
 
