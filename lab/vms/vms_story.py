@@ -3,6 +3,7 @@
 import contextlib
 import shutil
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -97,6 +98,13 @@ def _pause_s() -> float:
 
 def _is_wanted(task: dict[str, Any]) -> bool:
     return task["DesiredState"] in ("ready", "running")
+
+
+def _all_tasks_run(manager: Machine) -> bool:
+    """Count as `service ls` does, because a task keeps the state `running` through a reboot."""
+    wanted = Counter(task["ServiceID"] for task in manager.api.get("/tasks") if _is_wanted(task))
+    services = manager.api.get("/services", status=True)
+    return all(one["ServiceStatus"]["RunningTasks"] >= wanted[one["ID"]] for one in services)
 
 
 class _Story:
@@ -234,13 +242,8 @@ class _Story:
 
     def _wait_all_running(self) -> None:
         """Wait for the tasks that have waited for a machine's volumes, as the manual advises."""
-
-        def all_run() -> bool:
-            tasks = self._scenario.manager.api.get("/tasks")
-            return all(t["Status"]["State"] == "running" for t in tasks if _is_wanted(t))
-
         with self._step("all tasks run again", self._cluster.machines):
-            wait_until(all_run, "all tasks run", 60, 1)
+            wait_until(lambda: _all_tasks_run(self._scenario.manager), "all tasks run", 60, 1)
 
     def _reboot(self, machine: Machine) -> None:
         with self._step(f"{machine.name} reboots", self._others(machine)):
