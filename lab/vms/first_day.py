@@ -27,6 +27,7 @@ from lab.pebble import Pebble
 from lab.scenario import Answers, RunningLoad, total
 from lab.vm.vm_image import PROJECT
 from lab.vm.vm_machine import VirtualMachine
+from lab.vms import patient_shop
 
 HOST = "shop.test"
 _PORT = 8081  # the shop's usual port is that of the scenario's service
@@ -97,12 +98,9 @@ class FirstDay:
 
     def deploy_shop(self) -> None:
         """Build and deploy a copy of the shop, and place an order by HTTPS."""
-        shutil.copytree(PROJECT / "examples/shop", self._shop, dirs_exist_ok=True)
-        times = {"start_interval": 0.5, "interval": 10, "timeout": 15, "start_period": 120}
-        slow = {"healthcheck": {key: f"{s * patience():g}s" for key, s in times.items()}}
-        services = dict.fromkeys(("web", "app", "db", "redis"), slow)
+        patient_shop.copy_to(self._shop)
         networks = {"front": {"driver_opts": {"encrypted": ""}}}
-        more = {"services": services, "networks": networks}
+        more = {"services": patient_shop.overrides(), "networks": networks}
         (self._shop / "more.yaml").write_text(json.dumps(more))
         self._deploy()
         first = self._cluster.machines[0]
@@ -151,6 +149,9 @@ class FirstDay:
             finally:
                 stop.set()
             visiting.result()
+        if load.answers.failed:  # the machines' journals lack what the containers print
+            for service in ("shop_web", "shop_app"):
+                self._shoal("service", "logs", "--timestamps", service)
 
     def wait_orders_shown(self) -> None:
         """Wait until each machine shows all orders by HTTPS, with a certificate from `pebble`."""
