@@ -101,7 +101,10 @@ def _is_wanted(task: dict[str, Any]) -> bool:
 
 
 def _all_tasks_run(manager: Machine) -> bool:
-    """Count as `service ls` does, because a task keeps the state `running` through a reboot."""
+    """Whether all tasks are up, as `service ls` counts them.
+
+    After a reboot, a task's state is `running` before its container has started.
+    """
     wanted = Counter(task["ServiceID"] for task in manager.api.get("/tasks") if _is_wanted(task))
     services = manager.api.get("/services", status=True)
     return all(one["ServiceStatus"]["RunningTasks"] >= wanted[one["ID"]] for one in services)
@@ -216,6 +219,7 @@ class _Story:
             self._reboot(machine)
         self._wait_all_running()
         self._drain_and_reboot(first)
+        self._wait_all_running()
         with self._step("afterwards", machines):
             time.sleep(100 * _pause_s())
 
@@ -241,7 +245,7 @@ class _Story:
             self._cluster.wait_ready(len(self._cluster.machines))
 
     def _wait_all_running(self) -> None:
-        """Wait for the tasks that have waited for a machine's volumes, as the manual advises."""
+        """Wait until all tasks are up, as the manual advises between two reboots."""
         with self._step("all tasks run again", self._cluster.machines):
             wait_until(lambda: _all_tasks_run(self._scenario.manager), "all tasks run", 60, 1)
 
